@@ -20,7 +20,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
 pub use test_nodes::start_test_nodes;
 use tracing::subscriber::NoSubscriber;
-pub use udp::Udp;
+pub use udp::{Udp, bind_or_ipv4};
 use zeroize::Zeroizing;
 
 /// Returns this machine's host name, truncated to the maximum length of a node's `name`.

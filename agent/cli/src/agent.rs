@@ -8,7 +8,7 @@ pub(crate) mod settings;
 mod signals;
 
 use crate::socket;
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use options::Options;
@@ -18,11 +18,12 @@ use quorate_http::Access;
 use quorate_witness::Memory;
 use settings::{ConfigFile, NEEDS_LOCK_SETTING, Settings, name_flags, read_keys};
 use signals::{Request, Signals};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::UnixListener;
 use tracing::{error, info, warn};
 
 /// How often a new agent checks whether its group has opened.
@@ -124,7 +125,7 @@ async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) 
     // Bind everything before the node starts: an agent that clients cannot reach should not join.
     let (mut file, listener) = socket::listen(options.socket.as_deref(), options.socket_group()?)?;
     let listener = UnixListener::from_std(listener)?;
-    let tcp = bind_http(options).await?;
+    let tcp = bind_http(options)?;
 
     let (cluster, key_file) = if options.dev {
         (start_dev(&file).await?, None)
@@ -215,15 +216,11 @@ fn raise_file_limit() {
 }
 
 /// Binds the `--http` address, if there is one, and returns its listener and access rules.
-async fn bind_http(options: &Options) -> anyhow::Result<Option<(TcpListener, Access)>> {
+fn bind_http(options: &Options) -> anyhow::Result<Option<(TcpListener, Access)>> {
     let Some((addr, access)) = options.http()? else {
         return Ok(None);
     };
-
-    let listener = TcpListener::bind(addr)
-        .await
-        .with_context(|| format!("--http {addr}"))?;
-    Ok(Some((listener, access)))
+    Ok(Some((server::listen_tcp(addr)?, access)))
 }
 
 /// Returns whether the node's group grants locks.

@@ -327,7 +327,10 @@ fn is_dropped_by_device(error: &io::Error) -> bool {
 }
 
 /// Binds an address. If binding `[::]` fails for any reason but a port in use, falls back to `0.0.0.0`.
-fn bind_or_ipv4<T>(
+///
+/// # Errors
+/// The error of the last call to `bind`.
+pub fn bind_or_ipv4<T>(
     addr: SocketAddr,
     bind: impl Fn(SocketAddr) -> Result<T, StartError>,
 ) -> Result<T, StartError> {

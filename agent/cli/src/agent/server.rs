@@ -3,7 +3,7 @@
 mod hangup;
 mod slots;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use core::convert::Infallible;
 use core::future::{pending, poll_fn};
@@ -18,11 +18,13 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::resource::{Resource, getrlimit};
-use quorate::Cluster;
+use quorate::{Cluster, StartError};
+use quorate_driver::runtime::bind_or_ipv4;
 use quorate_http::{Api, Body, Caller};
 use slots::{NoSlot, Slot, Slots};
-use socket2::{SockAddr, SockRef, TcpKeepalive};
+use socket2::{Domain, SockAddr, SockRef, Socket, TcpKeepalive, Type};
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -103,22 +105,41 @@ fn describe_peer(stream: &UnixStream) -> String {
     }
 }
 
-/// Serves TCP until the node has left. This runs on a dedicated thread, so that a flood of requests cannot
-/// tie up the thread that runs the node and the Unix socket.
-pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> anyhow::Result<()> {
-    let spawn = || -> io::Result<_> {
-        let listener = listener.into_std()?;
-        SockRef::from(&listener).listen(BACKLOG)?;
+/// Binds the `--http` address. As with `--bind`, `[::]` also accepts IPv4, and becomes `0.0.0.0` if the
+/// system has no IPv6.
+pub(super) fn listen_tcp(addr: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
+    let listen = |addr: SocketAddr| -> io::Result<_> {
+        let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
+        if addr.is_ipv6() && addr.ip().is_unspecified() {
+            socket.set_only_v6(false)?;
+        }
+        // A restarted agent must not have to wait for its old connections to time out.
+        socket.set_reuse_address(true)?;
+        socket.set_nonblocking(true)?;
 
-        thread::Builder::new().name("tcp".to_owned()).spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(tcp(listener, api, cluster))) {
-                tracing::error!(%error, "failed to serve the --http address");
-            }
-        })
+        socket.bind(&addr.into())?;
+        socket.listen(BACKLOG)?;
+        Ok(socket.into())
     };
 
-    spawn().context("failed to serve the --http address")?;
+    bind_or_ipv4(addr, |addr| {
+        listen(addr).map_err(|error| StartError::bind(addr, error))
+    })
+    .map_err(|error| anyhow!("--http: {error}"))
+}
+
+/// Serves TCP until the node has left. This runs on a dedicated thread, so that a flood of requests cannot
+/// tie up the thread that runs the node and the Unix socket.
+pub(super) fn spawn_tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> anyhow::Result<()> {
+    let serve = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        if let Err(error) = runtime.and_then(|runtime| runtime.block_on(tcp(listener, api, cluster))) {
+            tracing::error!(%error, "failed to serve the --http address");
+        }
+    };
+
+    let thread = thread::Builder::new().name("tcp".to_owned()).spawn(serve);
+    thread.context("failed to serve the --http address")?;
     Ok(())
 }
 
