@@ -24,8 +24,10 @@ With
 the run's scheduled time, as a Unix time in seconds.
 .PP
 The command does not inherit
-.BR QUORATE_KEY ,
-the agent's secret key.
+.B QUORATE_KEY
+or
+.BR QUORATE_WITNESS ,
+which hold the agent's secrets.
 .SH FILES
 .TP
 .I /run/quorate/agent.sock

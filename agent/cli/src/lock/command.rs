@@ -111,9 +111,9 @@ impl Command {
         let (program, args) = job.program_and_arguments();
         let mut command = process::Command::new(program);
         command.args(args).envs(env.iter().cloned()).process_group(0);
-        // A platform passes the agent's variables to every process, and the key would let a command join the
-        // cluster.
-        command.env_remove("QUORATE_KEY");
+        // A platform passes the agent's variables to every process, but a command must not get its secrets.
+        // The key would let it join the cluster, and the witness's password would let it replace the record.
+        command.env_remove("QUORATE_KEY").env_remove("QUORATE_WITNESS");
 
         // Setting the group ID to its current value makes std use `fork` and `execvp`, as flock(1) does.
         // glibc's `posix_spawn` refuses scripts without `#!`, and leaves two signals ignored.

@@ -152,18 +152,23 @@ fn signals_are_forwarded_and_environment_names_lock() {
 }
 
 #[test]
-fn command_does_not_get_key_of_cluster() {
+fn command_does_not_get_secrets_of_agent() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    let mut lock = agent.lock(&[
-        "a",
-        "--",
-        "sh",
-        "-c",
-        "test \"${QUORATE_KEY-unset} $OTHER\" = 'unset kept'",
-    ]);
-    lock.env("QUORATE_KEY", "ab".repeat(32)).env("OTHER", "kept");
-    assert!(lock.status().expect("it ends").success());
+    let script = r#"echo "${QUORATE_KEY-unset} ${QUORATE_WITNESS-unset} $PGPASSWORD""#;
+
+    for subcommand in ["lock", "once"] {
+        let mut command = quorate();
+        command.args([subcommand, subcommand, "--", "sh", "-c", script]);
+        command.env("QUORATE_SOCKET", &agent.socket);
+        command.env("QUORATE_KEY", "ab".repeat(32));
+        command.env("QUORATE_WITNESS", "postgres://me:secret@db/shop?row=a");
+        // This one may be meant for the command, as with `pg_dump`.
+        command.env("PGPASSWORD", "kept");
+
+        let output = command.output().expect("it ends");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "unset unset kept\n");
+    }
 }
 
 #[test]
