@@ -31,12 +31,43 @@ fn config_is_read_from_a_file() {
 }
 
 #[test]
+fn file_takes_the_same_forms_as_variables() {
+    let config: Config = from_str(
+        r#"{
+            "seeds": "a.example, b.example", "role": "Observer", "own_thread": "FALSE", "max_ttl": "1m30s",
+            "locks": "Best_Effort", "zone": "a\n", "metadata": " b\n", "name": null
+        }"#,
+    )
+    .unwrap();
+
+    assert_eq!(config.seeds, ["a.example", "b.example"]);
+    assert_eq!((config.role, config.own_thread), (Role::Observer, false));
+    assert_eq!(config.max_ttl, Duration::from_secs(90));
+    assert_eq!(config.locks, Locks::best_effort());
+    assert_eq!((config.zone.as_str(), config.name.as_str()), ("a", ""));
+    assert_eq!(config.metadata, b" b\n");
+}
+
+#[test]
+fn witness_url_in_a_file_is_neither_trimmed_nor_shown() {
+    let config: Config = from_str(r#"{"locks": {"witness": "file:/a\n"}}"#).unwrap();
+    assert_eq!(config.locks, Locks::witness("file:/a\n"));
+
+    let error = from_str::<Config>(r#"{"locks": "postgres://me:secret@db"}"#).unwrap_err();
+    assert!(!error.to_string().contains("secret"), "{error}");
+}
+
+#[test]
 fn errors_of_a_file_name_the_allowed_form() {
     for (file, part) in [
         (r#"{"max_ttl": 15}"#, "expected a duration such as"),
         (r#"{"max_voters": 300}"#, "expected an integer from 0 to 255"),
         (r#"{"max_voters": -1}"#, "expected an integer from 0 to 255"),
         (r#"{"clustersize": 3}"#, "unknown field `clustersize`"),
+        (
+            r#"{"locks": {"cluster_size": 3, "voters": []}}"#,
+            "several entries",
+        ),
         (r#"{"security": "insecure"}"#, "unknown field `security`"),
     ] {
         let error = from_str::<Config>(file).unwrap_err().to_string();

@@ -32,7 +32,7 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
 pub(crate) struct Problem {
     #[serde(rename = "type")]
     kind: String,
-    detail: String,
+    detail: answers::Text,
 }
 
 impl Problem {
@@ -50,10 +50,10 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The agent's message names the library's settings rather than the command's flags.
-        f.write_str(match self.kind() {
-            "not-configured" => NEEDS_LOCK_SETTING,
-            _ => &self.detail,
-        })
+        match self.kind() {
+            "not-configured" => f.write_str(NEEDS_LOCK_SETTING),
+            _ => self.detail.fmt(f),
+        }
     }
 }
 
@@ -77,8 +77,8 @@ const ANSWER_TIMEOUT: core::time::Duration = core::time::Duration::from_secs(15)
 /// Finds the agent for each request, so that a command survives its restart.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Client {
-    /// Path to the agent's socket.
-    #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET", global = true)]
+    /// Path to the agent's socket. Default: $QUORATE_SOCKET, or else the agent's default.
+    #[arg(long, value_name = "PATH", global = true)]
     socket: Option<PathBuf>,
 }
 
@@ -104,13 +104,18 @@ impl Client {
     /// Returns a client that uses `socket`, unless a flag or variable has named another one.
     pub(crate) fn or_socket(&self, socket: Option<PathBuf>) -> Self {
         Self {
-            socket: self.socket.clone().or(socket),
+            socket: self.named_socket().or(socket),
         }
+    }
+
+    /// Returns the socket that the flag or the variable names.
+    fn named_socket(&self) -> Option<PathBuf> {
+        self.socket.clone().or_else(socket::from_variable)
     }
 
     /// Connects to the agent.
     pub(crate) fn connect(&self) -> anyhow::Result<UnixStream> {
-        socket::connect(self.socket.as_deref())
+        socket::connect(self.named_socket().as_deref())
     }
 
     /// Returns the argument that makes another `quorate` process use the same agent.

@@ -1,6 +1,7 @@
 //! Output for people and for programs.
 
 use anyhow::Context as _;
+use quorate_core::is_control_character;
 use serde::Serialize;
 use std::io::{self, Write};
 
@@ -11,9 +12,15 @@ pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::
     Ok(out.flush()?)
 }
 
-/// Writes a line to standard error. Unlike `eprintln!`, it does not panic if the reader is gone.
+/// Replaces control characters, with which a text could manipulate the terminal or forge a line of a log.
+pub(crate) fn printable(text: &str) -> String {
+    text.replace(is_control_character, "\u{fffd}")
+}
+
+/// Writes a [`printable`] line to standard error. Unlike `eprintln!`, it does not panic if the reader is
+/// gone.
 pub(crate) fn note(line: impl core::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", printable(&line.to_string()));
 }
 
 #[cfg(test)]

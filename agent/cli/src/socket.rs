@@ -19,6 +19,12 @@ const FILE: &str = "agent.sock";
 /// The directory of a system-wide agent. Only root can create it, but root may hand it to any user.
 const SYSTEM: &str = "/run/quorate";
 
+/// Returns the socket that `QUORATE_SOCKET` names. clap could read it, but would neither trim it nor ignore
+/// an empty value.
+pub(crate) fn from_variable() -> Option<PathBuf> {
+    quorate_core::read_variable("QUORATE_SOCKET").map(PathBuf::from)
+}
+
 /// The sockets that an agent tries to create, in this order.
 fn defaults() -> Vec<PathBuf> {
     let user = match env::var_os("XDG_RUNTIME_DIR") {

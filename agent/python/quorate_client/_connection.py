@@ -87,7 +87,7 @@ def pin(agent: Agent) -> Agent:
 
     Both can change while a lock is held, and releasing it requires another connection to the same agent.
     """
-    named = agent.socket or os.environ.get("QUORATE_SOCKET")
+    named = agent.socket or os.environ.get("QUORATE_SOCKET", "").strip()
     if not named:
         return agent
     path = os.fspath(named) if os.path.isabs(named) else os.path.join(os.getcwd(), named)

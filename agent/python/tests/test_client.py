@@ -252,6 +252,10 @@ class ClientTest(AgentTest):
                 self.start(end.name, "--dev")
                 self.assertTrue(waiter.result())
 
+    def test_socket_variable_is_trimmed(self) -> None:
+        with mock.patch.dict(os.environ, QUORATE_SOCKET=f" {self.agent.socket}\r\n"):
+            self.assertTrue(quorate_client.lock("trimmed").release())
+
     def test_locks_use_connections_again(self) -> None:
         for agent in Agent(), self.tcp:
             with self.subTest(agent=agent), mock.patch("socket.socket", wraps=socket.socket) as created:

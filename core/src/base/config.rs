@@ -1,5 +1,6 @@
 //! A node's settings: all limits and intervals in one place.
 
+mod characters;
 #[cfg(feature = "std")]
 mod env;
 #[cfg(feature = "serde")]
@@ -27,6 +28,16 @@ pub use seed::{DEFAULT_PORT, Seed, SeedError};
 pub use tuning::Tuning;
 pub use validate::{ConfigError, ConfigFault};
 pub use witness::WitnessUrl;
+
+// The `quorate` command reads its own options by the same rules. These are not part of the API.
+#[doc(hidden)]
+pub use characters::{is_control_character, trim_setting};
+#[cfg(feature = "std")]
+#[doc(hidden)]
+pub use env::read_variable;
+#[cfg(feature = "serde")]
+#[doc(hidden)]
+pub use file::setting as deserialize_setting;
 
 /// Whether a node may become a voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
@@ -115,9 +126,9 @@ macro_rules! config {
         /// With the `std` feature, `Config::from_env` reads the settings from environment variables.
         ///
         /// With the `serde` feature, a config can be deserialized. Missing fields get their defaults, and
-        /// unknown fields are rejected. Durations are strings such as `500ms`, `15s`, `2m` or `1h`, and
-        /// `none` means `None`. `security` is never deserialized, because keys do not belong in a settings
-        /// file. Set it with [`keys`](Self::keys) and [`KeyRing::parse`].
+        /// unknown fields are rejected. Values take the same forms as in variables, such as `1m30s` for a
+        /// duration and `none` for `None`. `security` is never deserialized, because keys do not belong in a
+        /// settings file. Set it with [`keys`](Self::keys) and [`KeyRing::parse`].
         #[derive(Clone, Debug)]
         #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
         #[non_exhaustive]
@@ -129,9 +140,11 @@ macro_rules! config {
             /// provide addresses to dial, so a DNS answer never adds or removes a member.
             ///
             /// A seed without a port uses this node's own port; see [`seed_port`](Self::seed_port).
+            #[cfg_attr(feature = "serde", serde(deserialize_with = "file::setting"))]
             pub seeds: Vec<String>,
             /// How the cluster keeps locks exclusive. By default, locks are disabled, and only membership and
             /// messaging work.
+            #[cfg_attr(feature = "serde", serde(deserialize_with = "file::locks"))]
             pub locks: Locks,
             /// How datagrams are encrypted. Required, except with [`Locks::alone`], which refuses it.
             #[cfg_attr(feature = "serde", serde(skip))]
@@ -186,7 +199,8 @@ const fn secs(secs: u64) -> Duration {
 }
 
 config! {
-    /// Local address to bind to: `ip:port`, or just a port, which means `[::]:port`. Default `[::]:5000`.
+    /// Local address to bind to, as `ip:port`. Default `[::]:5000`. A part that you leave out keeps its
+    /// default, as in `0.0.0.0`, `:7000` or `7000`.
     ///
     /// With port 0, the OS picks a port. `[::]` also accepts IPv4, and falls back to IPv4 alone on a system
     /// without IPv6. Only the runtime uses this setting.
@@ -195,14 +209,14 @@ config! {
     /// address that is not link-local, with a port of 1 to 65535. Default `None`, which uses the address that
     /// peers observe.
     advertise: Option<SocketAddr> = None,
-    /// Cluster name, 1 to 64 bytes. Nodes reject peers with a different name, even if they share a key.
-    /// Default `quorate`.
+    /// Cluster name, 1 to 64 bytes without control characters. Nodes reject peers with a different name, even
+    /// if they share a key. Default `quorate`.
     cluster_name: String = String::from("quorate"),
-    /// This node's name in member lists and in `voters`, at most 64 bytes. Empty by default, in which case
-    /// the runtimes use the host name.
+    /// This node's name in member lists and in `voters`, at most 64 bytes without control characters. Empty
+    /// by default, in which case the runtimes use the host name.
     name: String = String::new(),
     /// The failure domain that this node runs in, such as an availability zone or a machine. At most 64
-    /// bytes. Empty by default, which means no zone.
+    /// bytes without control characters. Empty by default, which means no zone.
     ///
     /// The coordinator spreads the voters so that no zone holds a majority, if the replicas' zones make that
     /// possible. Replicas without a zone count as one zone. With `voters` or `cluster_size` the set of voters
@@ -341,17 +355,21 @@ impl Config {
     /// Parses `bind` into a socket address.
     ///
     /// # Errors
-    /// [`ConfigError`] if `bind` is neither `ip:port` nor a port.
+    /// [`ConfigError`] if `bind` is not `ip:port`, an IP address or a port.
     #[doc(hidden)]
     pub fn bind_addr(&self) -> Result<SocketAddr, ConfigError> {
-        if let Ok(addr) = self.bind.parse() {
+        let text = trim_setting(&self.bind);
+        if let Ok(addr) = text.parse() {
             return Ok(addr);
         }
-        if let Ok(port) = self.bind.parse::<u16>() {
+        if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse::<u16>() {
             return Ok(SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)));
         }
+        if let Some(ip) = seed::parse_ip(text) {
+            return Ok(SocketAddr::new(ip, DEFAULT_PORT));
+        }
 
-        let allowed = "ip:port or a port, such as [::]:5000, 10.0.0.1:5000 or 5000";
+        let allowed = "an IP address, a port or both, such as 0.0.0.0, 5000, 10.0.0.1:5000 or [::]:5000";
         Err(ConfigError::one("bind", &self.bind, allowed))
     }
 

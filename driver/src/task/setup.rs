@@ -96,6 +96,9 @@ impl Setup {
             return Ok(None);
         };
 
+        // The normal form encodes white space, after which the node's own validation would miss it.
+        self.config.validate()?;
+
         // Name only the kind in the error, because any part of a malformed URL could belong to a password.
         let refused = |error| ConfigError::one("witness", format_args!("{kind}:.."), error);
         let witness = AnyWitness::open(url.expose()).map_err(refused)?;

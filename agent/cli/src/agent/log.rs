@@ -1,6 +1,7 @@
 //! The agent's log, which goes to standard error.
 
 use super::options::{LogFormat, LogLevel};
+use crate::output::printable;
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
@@ -38,7 +39,12 @@ pub(super) fn start(level: LogLevel, format: LogFormat) -> anyhow::Result<Log> {
         .spawn(move || write_items(items))?;
 
     let writer = sender.clone();
-    let layer = tracing_subscriber::fmt::layer().with_writer(move || LineWriter(writer.clone()));
+    let layer = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .with_writer(move || LineWriter {
+            sender: writer.clone(),
+            format,
+        });
     let layer = match format {
         LogFormat::Text => layer.boxed(),
         LogFormat::Json => layer.json().flatten_event(true).with_span_list(false).boxed(),
@@ -88,11 +94,23 @@ impl Drop for Log {
 }
 
 /// Passes one log event to the log's thread.
-struct LineWriter(SyncSender<Item>);
+struct LineWriter {
+    sender: SyncSender<Item>,
+    format: LogFormat,
+}
 
 impl Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let _ = self.0.try_send(Item::Line(line.to_vec()));
+        let shown = match self.format {
+            // An event can quote a client, a peer or the witness's server.
+            LogFormat::Text => {
+                let text = String::from_utf8_lossy(line);
+                format!("{}\n", printable(text.trim_end_matches('\n'))).into_bytes()
+            }
+            LogFormat::Json => line.to_vec(),
+        };
+
+        let _ = self.sender.try_send(Item::Line(shown));
         Ok(line.len())
     }
 

@@ -2,15 +2,16 @@
 //! file.
 
 use super::secrets::hide_keys;
+use crate::socket;
 use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use nix::unistd::{Gid, Group};
 use quorate::SecretKey;
-use quorate_core::parse_duration;
+use quorate_core::{deserialize_setting, parse_duration, trim_setting};
 use quorate_http::Access;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use std::net::SocketAddr;
+use std::net::{AddrParseError, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with_all = [
         "seed", "witness", "voters", "max_voters", "eligible", "cluster_size", "bind", "advertise", "key_file"
     ])]
+    #[serde(deserialize_with = "deserialize_setting")]
     pub(crate) dev: bool,
     /// How long running jobs get to finish after SIGTERM. Default: 5s.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
@@ -29,34 +31,39 @@ pub(crate) struct Options {
     pub(crate) drain: Option<Duration>,
     /// Log level. The log goes to standard error. Default: info.
     #[arg(long, value_name = "LEVEL", ignore_case = true)]
+    #[serde(deserialize_with = "word")]
     pub(crate) log: Option<LogLevel>,
     /// Log format. Default: text.
-    #[arg(long, value_name = "FORMAT")]
+    #[arg(long, value_name = "FORMAT", ignore_case = true)]
+    #[serde(deserialize_with = "word")]
     pub(crate) log_format: Option<LogFormat>,
-    /// Unix socket for clients. Default: /run/quorate/agent.sock, falling back to a per-user directory.
-    #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
+    /// Unix socket for clients. Default: $QUORATE_SOCKET, or else /run/quorate/agent.sock, falling back to a
+    /// per-user directory.
+    #[arg(long, value_name = "PATH")]
     pub(crate) socket: Option<PathBuf>,
     /// Also give this Unix group (name or ID) access to the socket.
     #[arg(long, value_name = "GROUP")]
     #[serde(deserialize_with = "group")]
     socket_group: Option<String>,
-    /// Also serve HTTP on this address. Without a token, a loopback address is read-only, and any other
-    /// address serves only the probes.
-    #[arg(long, value_name = "ADDR")]
+    /// Also serve HTTP on this address, IP:PORT or :PORT. Without a token, a loopback address is read-only,
+    /// and any other address serves only the probes.
+    #[arg(long, value_name = "ADDR", value_parser = parse_http_addr)]
+    #[serde(deserialize_with = "http_addr")]
     http: Option<SocketAddr>,
     /// File containing the bearer token that HTTP clients must send.
     #[arg(long, value_name = "FILE")]
     http_token_file: Option<PathBuf>,
     /// Serve /metrics without requiring the token, omitting the gauge that reveals job names.
     #[arg(long)]
+    #[serde(deserialize_with = "deserialize_setting")]
     http_public_metrics: bool,
     /// Host name that HTTP clients may use to reach this machine. Can be repeated.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    #[serde(deserialize_with = "deserialize_setting")]
     http_host: Vec<String>,
 }
 
-#[derive(Clone, Copy, Debug, Default, ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogLevel {
     Off,
     Error,
@@ -67,12 +74,35 @@ pub(crate) enum LogLevel {
     Trace,
 }
 
-#[derive(Clone, Copy, Debug, Default, ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogFormat {
     #[default]
     Text,
     Json,
+}
+
+/// Parses `IP:PORT`, or `:PORT` for all of the machine's addresses.
+fn parse_http_addr(text: &str) -> Result<SocketAddr, AddrParseError> {
+    let text = trim_setting(text);
+    if text.starts_with(':') {
+        return format!("[::]{text}").parse();
+    }
+    text.parse()
+}
+
+fn http_addr<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    parse_http_addr(&text).map(Some).map_err(D::Error::custom)
+}
+
+/// Deserializes one of a flag's values, in any letter case.
+fn word<'de, T: ValueEnum, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let text: String = deserialize_setting(deserializer)?;
+    T::from_str(&text, true).map(Some).map_err(|_| {
+        let values = T::value_variants().iter().filter_map(T::to_possible_value);
+        let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+        D::Error::custom(format_args!("expected one of {}", names.join(", ")))
+    })
 }
 
 fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -80,18 +110,9 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
     parse_duration(&text).map(Some).map_err(D::Error::custom)
 }
 
+/// Deserializes a group's name or ID.
 fn group<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected a group name or ID")]
-    enum Given {
-        Name(String),
-        Number(u32),
-    }
-
-    match Given::deserialize(deserializer)? {
-        Given::Name(name) => Ok(Some(name)),
-        Given::Number(number) => Ok(Some(number.to_string())),
-    }
+    deserialize_setting(deserializer).map(Some)
 }
 
 impl Options {
@@ -104,14 +125,14 @@ impl Options {
             .collect()
     }
 
-    /// Fills in the options that no flag has set from those in the file.
+    /// Fills in the options that no flag or variable has set from those in the file.
     pub(super) fn or(self, file: Self) -> Self {
         Self {
             dev: self.dev || file.dev,
             drain: self.drain.or(file.drain),
             log: self.log.or(file.log),
             log_format: self.log_format.or(file.log_format),
-            socket: self.socket.or(file.socket),
+            socket: self.socket.or_else(socket::from_variable).or(file.socket),
             socket_group: self.socket_group.or(file.socket_group),
             http: self.http.or(file.http),
             http_token_file: self.http_token_file.or(file.http_token_file),
@@ -154,11 +175,12 @@ impl Options {
             Some(path) => {
                 let flag = hide_keys(&format!("--http-token-file {}", path.display()));
                 let token = std::fs::read_to_string(path).context(flag.clone())?;
+                let token = trim_setting(&token);
                 ensure!(
-                    !token.trim().is_empty(),
+                    !token.is_empty(),
                     "{flag}: expected a token, but the file is empty"
                 );
-                Access::token(token.trim())
+                Access::token(token)
             }
             None if addr.ip().is_loopback() => Access::read_only(),
             // No client can know this token, and the probes need none.
@@ -168,7 +190,7 @@ impl Options {
             access = access.public_metrics();
         }
         for name in &self.http_host {
-            access = access.host(name);
+            access = access.host(trim_setting(name));
         }
 
         Ok(Some((addr, access)))

@@ -5,9 +5,9 @@ const HEX_DIGITS: usize = 32;
 /// The length of a key in base64, without padding.
 const BASE64_LEN: usize = 43;
 
-/// Describes an error in the TOML `text`. The description quotes the offending line, unless it may contain a
-/// secret.
-pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
+/// Describes an error in the TOML `text`, in a single line for the log. The description quotes the offending
+/// line, unless it may contain a secret.
+pub(crate) fn describe(error: toml::de::Error, text: &str) -> String {
     let start = error.span().map_or(0, |span| span.start);
     // An error at the end of the text is shown in the last line.
     let offset = start.min(text.len().saturating_sub(1));
@@ -20,8 +20,7 @@ pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
     } else if may_have_secret(line) {
         short
     } else {
-        error.set_input(Some(text));
-        error.to_string()
+        format!("line {} (`{line}`): {}", index + 1, error.message())
     };
 
     hide_keys(&description)

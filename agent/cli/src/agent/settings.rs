@@ -6,8 +6,8 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use quorate::config::{ConfigFault, LockMode, Security, WitnessUrl};
 use quorate::{Config, ConfigError, KeyRing, Locks, Role, StartError};
-use serde::Deserialize as _;
-use serde::de::DeserializeOwned;
+use quorate_core::{deserialize_setting, read_variable, trim_setting};
+use serde::Deserialize;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,12 +25,11 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Host name or address at which to look for other members. Can be repeated.
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     seed: Vec<String>,
     /// Witness that keeps locks safe for any number of agents: kubernetes:NAME, file:PATH or
-    /// postgres://HOST/DATABASE?row=NAME. Other users can see flags, so if the URL contains a password, put
-    /// it in QUORATE_WITNESS or the --config file.
-    // The variable is read with all others. If clap knew it, `--help` would print its value.
+    /// postgres://HOST/DATABASE?row=NAME. Other users can see flags, so a URL with a password has to go in
+    /// QUORATE_WITNESS or the --config file.
     #[arg(long, value_name = "URL")]
     witness: Option<WitnessUrl>,
     /// Maximum number of voters when using --witness, 1 to 13. Default: 5.
@@ -45,7 +44,7 @@ pub(crate) struct Settings {
     /// With --cluster-size, make this agent one of the voters instead of an observer.
     #[arg(long)]
     eligible: bool,
-    /// UDP address or port to listen on.
+    /// UDP address to listen on: an IP address, a port, or both. Default: [::]:5000.
     #[arg(long, value_name = "ADDR")]
     bind: Option<String>,
     /// Address that other members use to reach this node. Needed only if they cannot detect it, such as
@@ -99,8 +98,7 @@ impl Settings {
 
         // The flag is an explicit choice. But a file can be baked into an image, and must not beat the variables
         // of a deployment.
-        let is_set = |name: &&str| std::env::var_os(name).is_some();
-        let has_variables = file.options.dev && CLUSTER_VARIABLES.iter().any(is_set);
+        let has_variables = file.options.dev && has_cluster_variables();
 
         file.has_settings || has_locks || has_network || has_variables
     }
@@ -108,6 +106,13 @@ impl Settings {
     /// Returns the merged settings and the path of the key file. Keys from variables are already loaded, but
     /// the key file is not read.
     pub(crate) fn load(&self, file: ConfigFile) -> anyhow::Result<(Config, Option<PathBuf>)> {
+        // This is not left to clap, whose error would repeat the URL.
+        ensure!(
+            !self.witness.as_ref().is_some_and(has_password),
+            "--witness must not contain a password, because other users can see flags; put the URL in \
+             QUORATE_WITNESS or the --config file"
+        );
+
         let mut config = file.config.with_env()?;
         let has_key_file = self.key_file.is_some() || file.key_file.is_some();
         if has_key_file && matches!(config.security, Security::Insecure) {
@@ -116,7 +121,7 @@ impl Settings {
         }
 
         if !self.seed.is_empty() {
-            config.seeds.clone_from(&self.seed);
+            config.seeds = entries(&self.seed).collect();
         }
         if let Some(count) = self.max_voters {
             config = config.max_voters(count);
@@ -125,7 +130,7 @@ impl Settings {
         let from_file_and_variables = file.locks.into_iter().chain([config.locks]);
         config.locks = choose_locks(from_file_and_variables.chain(self.lock_flags()))?;
 
-        let has_role = file.has_role || std::env::var_os("QUORATE_ROLE").is_some();
+        let has_role = file.has_role || read_variable("QUORATE_ROLE").is_some();
         if self.eligible {
             config.role = Role::Eligible;
         } else if !has_role {
@@ -137,10 +142,10 @@ impl Settings {
         }
         config.advertise = self.advertise.or(config.advertise);
         if let Some(name) = &self.name {
-            config = config.name(name);
+            config = config.name(trim_setting(name));
         }
 
-        let in_variable = std::env::var_os("QUORATE_KEY_FILE").map(PathBuf::from);
+        let in_variable = read_variable("QUORATE_KEY_FILE").map(PathBuf::from);
         // A key from a variable takes precedence over the file's `key_file`.
         let in_file = match config.security {
             Security::Unset => file.key_file,
@@ -158,13 +163,45 @@ impl Settings {
             locks.push(Locks::witness(url.clone()));
         }
         if !self.voters.is_empty() {
-            locks.push(Locks::voters(self.voters.iter().map(|name| name.trim())));
+            locks.push(Locks::voters(entries(&self.voters)));
         }
         if let Some(size) = self.cluster_size {
             locks.push(Locks::cluster_size(size));
         }
         locks
     }
+}
+
+/// Returns whether the environment shows that the agent is meant to join a cluster, even with a typo.
+fn has_cluster_variables() -> bool {
+    let is_misspelt = |error: ConfigError| error.faults.iter().any(ConfigFault::is_misspelt_variable);
+    CLUSTER_VARIABLES.iter().any(|name| read_variable(name).is_some())
+        || Config::from_env().is_err_and(is_misspelt)
+}
+
+/// Returns the trimmed entries of a comma-separated flag, without the empty ones.
+fn entries(values: &[String]) -> impl Iterator<Item = String> {
+    let values = values.iter().map(|value| trim_setting(value));
+    values.filter(|value| !value.is_empty()).map(String::from)
+}
+
+/// Returns whether a URL has a password, either before its host or as a parameter.
+fn has_password(url: &WitnessUrl) -> bool {
+    let Some((_, rest)) = url.expose().split_once("://") else {
+        return false;
+    };
+
+    // As in `psql`, the login ends at the last `@` before the first `/`.
+    let authority = rest.split_once('/').map_or(rest, |(authority, _)| authority);
+    let login = authority.rsplit_once('@').map_or("", |(login, _)| login);
+    let is_in_login = login
+        .split_once(':')
+        .is_some_and(|(_, password)| !password.is_empty());
+
+    is_in_login
+        || rest
+            .split(['?', '&'])
+            .any(|parameter| parameter.starts_with("password="))
 }
 
 /// Returns the last of several values for `locks`, which must all be of the same kind.
@@ -248,7 +285,7 @@ fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
         } else {
             ""
         };
-        anyhow!("{}{hint}", secrets::describe(error, &text).trim_end())
+        anyhow!("{}{hint}", secrets::describe(error, &text))
     })
 }
 
@@ -265,15 +302,15 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     let has_settings = !settings.is_empty();
 
     // These flags have no field of the same name in `Config`.
-    let key_file = take(settings, "key_file")?;
-    let seeds: Vec<String> = take(settings, "seed")?.unwrap_or_default();
-    let is_eligible = take(settings, "eligible")?.unwrap_or(false);
+    let key_file = take(settings, "key_file", PathBuf::deserialize)?;
+    let seeds: Vec<String> = take(settings, "seed", deserialize_setting)?.unwrap_or_default();
+    let is_eligible = take(settings, "eligible", deserialize_setting)?.unwrap_or(false);
     let has_role = is_eligible || settings.contains_key("role");
     let locks = [
-        take::<String>(settings, "witness")?.map(Locks::witness),
-        take::<Vec<String>>(settings, "voters")?.map(Locks::voters),
-        take(settings, "cluster_size")?.map(Locks::cluster_size),
-        match take::<bool>(settings, "best_effort_locks")? {
+        take::<WitnessUrl>(settings, "witness", deserialize_setting)?.map(Locks::witness),
+        take::<Vec<String>>(settings, "voters", deserialize_setting)?.map(Locks::voters),
+        take(settings, "cluster_size", deserialize_setting)?.map(Locks::cluster_size),
+        match take::<bool>(settings, "best_effort_locks", deserialize_setting)? {
             Some(true) => Some(Locks::best_effort()),
             Some(false) | None => None,
         },
@@ -301,9 +338,13 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
 }
 
 /// Removes a field from a table and deserializes its value.
-fn take<T: DeserializeOwned>(table: &mut DeTable<'_>, name: &str) -> Result<Option<T>, toml::de::Error> {
+fn take<'a, T>(
+    table: &mut DeTable<'a>,
+    name: &str,
+    deserialize: fn(ValueDeserializer<'a>) -> Result<T, toml::de::Error>,
+) -> Result<Option<T>, toml::de::Error> {
     let value = table.remove(name).map(ValueDeserializer::from);
-    value.map(T::deserialize).transpose()
+    value.map(deserialize).transpose()
 }
 
 #[cfg(test)]
@@ -319,7 +360,6 @@ mod tests {
 
     fn load(flags: &str) -> Config {
         let flags = Flags::parse_from(["agent"].into_iter().chain(flags.split_whitespace()));
-        assert!(!format!("{flags:?}").contains("secret"));
         let file = flags.settings.file().expect("valid");
         flags.settings.load(file).expect("valid").0
     }
@@ -336,7 +376,7 @@ mod tests {
             ),
             ("--voters a,b", LockMode::Voters, Role::Eligible),
             (
-                "--witness postgres://me:secret@db/shop",
+                "--witness postgres://me@db:5432/shop",
                 LockMode::Witness,
                 Role::Eligible,
             ),
@@ -349,6 +389,52 @@ mod tests {
             Locks::voters(["a", "b", "c"])
         );
         assert_eq!(load("--max-voters 7").max_voters, 7);
+    }
+
+    #[test]
+    fn lists_in_flags_are_separated_by_commas() {
+        let config = load("--seed a,b, --seed c --voters a,b,");
+        assert_eq!(config.seeds, ["a", "b", "c"]);
+        assert_eq!(config.locks, Locks::voters(["a", "b"]));
+    }
+
+    #[test]
+    fn witness_flag_is_refused_when_it_has_password() {
+        for url in [
+            "postgres://me:secret@db/shop?row=a",
+            "postgresql://:secret@db/shop?row=a",
+            "postgres://me@corp:se?cret@db/shop?row=a",
+            "postgres://db/shop?password=secret&row=a",
+            "postgres://db/shop?row=a&password=secret",
+        ] {
+            let flags = Flags::parse_from(["agent", "--witness", url]);
+            let error = flags.settings.load(ConfigFile::default()).expect_err(url);
+            let text = format!("{error:#} {flags:?}");
+            assert!(
+                text.contains("must not contain a password") && !text.contains("cret"),
+                "{text}"
+            );
+        }
+
+        for url in [
+            "postgres://me@corp@[::1]:5432/shop?row=a:b@c",
+            "file:///run/a:b@c",
+        ] {
+            assert_eq!(load(&format!("--witness {url}")).locks, Locks::witness(url));
+        }
+    }
+
+    #[test]
+    fn file_is_read_as_people_type_it() {
+        let plain = "seed = ['a', 'b']\nvoters = ['a', 'b']\ncluster_size = 3\neligible = true\n\
+            log = 'warn'\nlog_format = 'json'\ndrain = '90s'\nhttp = '[::]:80'\nhttp_host = ['a']\n\
+            socket_group = '7'";
+        let typed = "\u{feff}seed = 'a, b'\r\nvoters = 'a,b'\r\ncluster_size = '3'\r\neligible = 'True'\r\n\
+            log = 'WARN'\r\nlog_format = 'JSON'\r\ndrain = '1m 30s'\r\nhttp = ':80'\r\nhttp_host = 'a'\r\n\
+            socket_group = 7\r\n";
+
+        let describe = |text| format!("{:?}", parse(text).expect("valid"));
+        assert_eq!(describe(typed), describe(plain));
     }
 
     #[test]
@@ -451,6 +537,7 @@ mod tests {
             ("log-format = 'json'", "with _ instead of -"),
             ("max_ttl = 15", "expected a duration such as 500ms"),
             ("drain = 'soon'", "a number and a unit"),
+            ("log = 'loud'", "expected one of off, error, warn"),
             ("key_file = 3", "expected path string"),
             ("cluster_size = ", "expected"),
         ] {

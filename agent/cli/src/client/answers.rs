@@ -1,5 +1,6 @@
 //! The agent's responses, limited to the fields that the commands read.
 
+use crate::output::printable;
 use core::fmt;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -14,9 +15,7 @@ pub(crate) struct Text(String);
 
 impl From<String> for Text {
     fn from(text: String) -> Self {
-        // These change the direction of the text that follows, and so can reorder the columns of a table.
-        let reorders = |ch| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        Self(text.replace(|ch: char| ch.is_control() || reorders(ch), "\u{fffd}"))
+        Self(printable(&text))
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Job {
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate_core::parse_duration)]
     pub(super) ttl: Duration,
     /// What to do with the command if the lock is lost.
-    #[arg(long, value_enum, default_value = "term")]
+    #[arg(long, value_enum, default_value = "term", ignore_case = true)]
     pub(super) on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL when the lock is lost, at most a third of --ttl. Default: 5s, or a
     /// third of --ttl if that is less.

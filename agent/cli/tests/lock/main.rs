@@ -20,6 +20,7 @@ mod operator;
 mod release;
 mod restart;
 mod scaling;
+mod settings;
 #[cfg(target_os = "linux")]
 mod supervision;
 mod waiting;

@@ -1,15 +1,21 @@
 //! Deserializes settings from files with serde.
 
 use super::text::Text;
+use super::{Locks, trim_setting};
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use core::fmt;
 use core::marker::PhantomData;
-use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
+use serde::Deserialize as _;
+use serde::de::value::{EnumAccessDeserializer, MapAccessDeserializer, StrDeserializer};
+use serde::de::{Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
 /// Deserializes one setting. It takes the same form as in an environment variable, except that numbers and
 /// booleans may also use the format's native types.
-pub(super) fn setting<'de, T: Text, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+///
+/// # Errors
+/// Fails if the value is malformed.
+pub fn setting<'de, T: Text, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
     deserializer.deserialize_any(Setting(PhantomData))
 }
 
@@ -52,8 +58,46 @@ impl<'de, T: Text> Visitor<'de> for Setting<T> {
         T::from_list(items).ok_or_else(|| Error::invalid_type(Unexpected::Seq, &self))
     }
 
-    /// JSON uses `null` for an unset value.
+    /// JSON uses `null` for an unset value: an empty text or list, or else `None`.
     fn visit_unit<E: Error>(self) -> Result<T, E> {
-        self.read("none", Unexpected::Unit)
+        match T::read("") {
+            Some(empty) => Ok(empty),
+            None => self.read("none", Unexpected::Unit),
+        }
+    }
+}
+
+/// Deserializes `locks`, which is a word in any letter case, or a table with one entry.
+pub(super) fn locks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Locks, D::Error> {
+    deserializer.deserialize_any(LocksSetting)
+}
+
+struct LocksSetting;
+
+impl<'de> Visitor<'de> for LocksSetting {
+    type Value = Locks;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("best_effort, alone, off, or a table with one of witness, voters and cluster_size")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Locks, E> {
+        let word = trim_setting(text).to_ascii_lowercase();
+        // serde's own error would quote the text, which may be a witness URL with a password.
+        Locks::deserialize(StrDeserializer::<E>::new(&word))
+            .map_err(|_| E::invalid_value(Unexpected::Other("text"), &self))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Locks, A::Error> {
+        let locks = Locks::deserialize(MapAccessDeserializer::new(&mut map))?;
+        if map.next_key::<String>()?.is_some() {
+            return Err(Error::invalid_value(Unexpected::Other("several entries"), &self));
+        }
+        Ok(locks)
+    }
+
+    /// YAML can also select the variant with a tag.
+    fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<Locks, A::Error> {
+        Locks::deserialize(EnumAccessDeserializer::new(variant))
     }
 }

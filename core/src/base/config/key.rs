@@ -1,5 +1,6 @@
 //! The secret keys that all members share.
 
+use super::trim_setting;
 use alloc::vec::Vec;
 use base64ct::{Base64, Base64Url, Encoding as _};
 use blake2::digest::Digest as _;
@@ -86,7 +87,7 @@ impl SecretKey {
     /// # Errors
     /// [`KeyError::Text`] if the text is neither.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let text = text.trim();
+        let text = trim_setting(text);
         let mut key = Self([0; 32]);
 
         // These decoders use no lookup tables, so their timing does not leak the key.
@@ -220,7 +221,7 @@ impl KeyRing {
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {
-            let line = line.trim();
+            let line = trim_setting(line);
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }

@@ -42,8 +42,7 @@ impl Seed {
         if let Ok(addr) = text.parse() {
             return Self::from_addr(addr);
         }
-        let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
-        if let Ok(ip) = unbracketed.parse::<IpAddr>() {
+        if let Some(ip) = parse_ip(text) {
             return Self::from_addr(SocketAddr::new(ip, default_port));
         }
 
@@ -68,6 +67,11 @@ impl Seed {
         }
         Ok(Self::Addr(addr))
     }
+}
+
+/// Parses an IP address, with or without the brackets of IPv6.
+pub(super) fn parse_ip(text: &str) -> Option<IpAddr> {
+    text.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
 fn is_host_name(host: &str) -> bool {

@@ -199,11 +199,15 @@ fn bind_takes_addresses_ports_and_text() {
         (valid().bind("10.0.0.1:7000"), addr),
         (valid().bind(7000), all),
         (valid().bind("7000"), all),
+        (valid().bind(":7000"), all),
+        (valid().bind("0.0.0.0"), "0.0.0.0:5000".parse().unwrap()),
+        (valid().bind("::"), "[::]:5000".parse().unwrap()),
+        (valid().bind("[::1]"), "[::1]:5000".parse().unwrap()),
     ] {
         assert_eq!((config.validate(), config.bind_addr()), (Ok(()), Ok(expected)));
     }
-    for config in [valid().bind(65_536), valid().bind(-1), valid().bind("a:1")] {
-        assert_eq!(config.validate().unwrap_err().faults[0].field, "bind");
+    for text in ["65536", "-1", "a:1", ":", "10.0.0.1:", "10.0.0"] {
+        assert_eq!(valid().bind(text).validate().unwrap_err().faults[0].field, "bind");
     }
 }
 
@@ -321,11 +325,75 @@ fn setting_for_locks_is_refused_when_its_value_is_invalid() {
             "voters = \"a\": must be unique names of 1 to 64 bytes",
         ),
         (
-            valid().locks(Locks::witness("host=db password=secret")),
+            valid().locks(Locks::witness("host=db;password=secret")),
             "witness = \"(hidden)\": must be a URL",
         ),
     ] {
         let error = config.validate().unwrap_err().to_string();
         assert!(error.contains(text), "{error}");
+    }
+}
+
+#[test]
+fn key_file_may_come_from_windows() {
+    let key = "01".repeat(32);
+    for text in [
+        format!("\u{feff}{key}\r\n"),
+        format!("\u{feff}# ring\r\n{key} \r\n\r\n"),
+    ] {
+        assert_eq!(
+            KeyRing::parse(&text),
+            Ok(KeyRing::new(SecretKey::from_bytes([1; 32])))
+        );
+    }
+}
+
+#[test]
+fn names_are_refused_when_they_have_control_characters() {
+    for name in ["a\n", "a\u{1b}[31m", "a\u{85}b", "a\u{202e}b"] {
+        for (config, field) in [
+            (valid().name(name), "name"),
+            (valid().zone(name), "zone"),
+            (valid().cluster_name(name), "cluster_name"),
+            (valid().locks(Locks::voters([name])), "voters"),
+            (valid().bind(name), "bind"),
+        ] {
+            let error = config.validate().unwrap_err();
+            assert_eq!(error.faults[0].field, field);
+            assert!(!error.to_string().contains(is_control_character), "{error}");
+        }
+    }
+    assert_eq!(valid().name("Zo\u{eb}'s laptop").validate(), Ok(()));
+}
+
+#[test]
+fn witness_url_is_refused_when_it_has_white_space() {
+    for (url, stray) in [
+        ("postgres://me:secret@db/a?row=b\n", "a newline at its end"),
+        (
+            "postgres://me:secret@db/a?row=b\r\n",
+            "a carriage return at its end",
+        ),
+        ("postgres://me:secret@db/a?row= b", "a space at position 31"),
+        ("postgres://me:secret secret@db/a", "a space at position 21"),
+        (" kubernetes:a", "a space at its start"),
+        ("\u{feff}kubernetes:a", "a byte order mark at its start"),
+        ("kubernetes:a\u{a0}", "the invisible character U+00A0 at its end"),
+        (
+            "kubernetes:\u{200b}a",
+            "the invisible character U+200B at position 12",
+        ),
+        ("file: /a", "a space at position 6"),
+        ("file:/a\tb", "a tab at position 8"),
+        ("file:/a b  ", "a space at its end"),
+    ] {
+        let error = valid().locks(Locks::witness(url)).validate().unwrap_err();
+        assert_eq!(error.faults.len(), 1, "{error}");
+        assert_eq!(error.faults[0].value, format!("(a URL with {stray})"));
+        assert!(!error.to_string().contains("secret"), "{error}");
+    }
+
+    for url in ["file:/my app/record", "postgres://me:a%20b@db/a?row=b"] {
+        assert_eq!(valid().locks(Locks::witness(url)).validate(), Ok(()));
     }
 }

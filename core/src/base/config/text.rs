@@ -1,13 +1,13 @@
 //! The text form of settings, as written in environment variables and files.
 
-use super::{Role, WitnessUrl};
+use super::{Role, WitnessUrl, trim_setting};
 use crate::base::{Duration, parse_duration};
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 /// A type that a setting can have.
-pub(super) trait Text: Sized {
+pub trait Text: Sized {
     /// Describes the expected format, for error messages.
     const FORM: &'static str;
 
@@ -27,7 +27,7 @@ impl Text for Vec<String> {
     fn read(text: &str) -> Option<Self> {
         let entries = text
             .split(',')
-            .map(str::trim)
+            .map(trim_setting)
             .filter(|entry| !entry.is_empty())
             .map(String::from)
             .collect();
@@ -36,7 +36,26 @@ impl Text for Vec<String> {
 
     #[cfg(feature = "serde")]
     fn from_list(items: Vec<String>) -> Option<Self> {
-        Some(items)
+        Some(items.iter().map(|item| trim_setting(item).into()).collect())
+    }
+}
+
+/// The application's own data, which a file gives exactly.
+impl Text for Vec<u8> {
+    const FORM: &'static str = "text";
+
+    fn read(text: &str) -> Option<Self> {
+        Some(text.as_bytes().to_vec())
+    }
+}
+
+/// Never trimmed: for another program, or an earlier release, the same text selects a different record.
+/// `Config::validate` refuses the white space instead.
+impl Text for WitnessUrl {
+    const FORM: &'static str = "a URL such as kubernetes:orders";
+
+    fn read(text: &str) -> Option<Self> {
+        Some(text.into())
     }
 }
 
@@ -47,7 +66,7 @@ macro_rules! text {
 
             fn read(text: &str) -> Option<Self> {
                 let read: fn(&str) -> Option<Self> = $read;
-                read(text)
+                read(trim_setting(text))
             }
         })+
     };
@@ -55,21 +74,27 @@ macro_rules! text {
 
 text! {
     String, "text", |text| Some(text.to_string());
-    Vec<u8>, "text", |text| Some(text.as_bytes().to_vec());
-    bool, "true or false", |text| text.parse().ok();
+    bool, "true or false", boolean;
     u8, "an integer from 0 to 255", |text| text.parse().ok();
     u16, "an integer from 0 to 65535", |text| text.parse().ok();
     u32, "an integer from 0 to 4294967295", |text| text.parse().ok();
     usize, "a non-negative integer", |text| text.parse().ok();
-    WitnessUrl, "a URL such as kubernetes:orders", |text| Some(text.into());
     Role, "eligible or observer", role;
-    Duration, "a duration such as 500ms, 15s, 2m or 1h", duration;
-    Option<Duration>, "none, or a duration such as 500ms, 15s, 2m or 1h", |text| optional(text, duration);
+    Duration, "a duration such as 500ms, 15s, 1m30s or 24h", duration;
+    Option<Duration>, "none, or a duration such as 500ms, 15s, 1m30s or 24h", |text| optional(text, duration);
     Option<SocketAddr>, "ip:port or none", |text| optional(text, |text| text.parse().ok());
 }
 
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
 fn role(text: &str) -> Option<Role> {
-    match text {
+    match text.to_ascii_lowercase().as_str() {
         "eligible" => Some(Role::Eligible),
         "observer" => Some(Role::Observer),
         _ => None,
@@ -82,10 +107,10 @@ fn duration(text: &str) -> Option<Duration> {
 
 /// Parses `none`, or a value that `read` accepts. As in [`Text::read`], the outer `None` means malformed.
 fn optional<T>(text: &str, read: fn(&str) -> Option<T>) -> Option<Option<T>> {
-    match text {
-        "none" => Some(None),
-        text => read(text).map(Some),
+    if text.eq_ignore_ascii_case("none") {
+        return Some(None);
     }
+    read(text).map(Some)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Config validation. All faults are reported at once, each with its field, value and allowed range.
 
+use super::characters::{find_stray_character, is_control_character};
 use super::{
     Config, DRIFT_PERMILLE, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Role, Security,
     Seed, ms, secs,
@@ -12,6 +13,8 @@ use core::fmt::{self, Debug, Display};
 
 /// The value of the `security` fault when no key is set.
 const NO_KEY: &str = "(unset)";
+/// The field of the fault for a misspelt variable. Its value is the wrong name, and it allows the right one.
+pub(super) const VARIABLE_NAME: &str = "variable name";
 
 /// One invalid value in a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +35,31 @@ impl Display for ConfigFault {
             return write!(f, "missing encryption key: {}", self.allowed);
         }
 
-        write!(f, "{} = {}: must be {}", self.field, self.value, self.allowed)
+        let mut value = String::new();
+        for ch in self.value.chars() {
+            if is_control_character(ch) {
+                value.extend(ch.escape_default());
+            } else {
+                value.push(ch);
+            }
+        }
+
+        if self.is_misspelt_variable() {
+            return write!(
+                f,
+                "unknown variable {value}: rename it to {}, or unset it",
+                self.allowed
+            );
+        }
+        write!(f, "{} = {value}: must be {}", self.field, self.allowed)
+    }
+}
+
+impl ConfigFault {
+    /// Returns whether the fault is in a variable's name, rather than in a value.
+    #[doc(hidden)]
+    pub fn is_misspelt_variable(&self) -> bool {
+        self.field == VARIABLE_NAME
     }
 }
 
@@ -95,6 +122,13 @@ impl Faults {
     pub(super) fn range<T: PartialOrd + Debug>(&mut self, field: &'static str, value: T, min: T, max: T) {
         if value < min || value > max {
             self.add(field, value, format!("{min:?} to {max:?}"));
+        }
+    }
+
+    /// Refuses control characters, which make two names differ that look the same.
+    fn printable(&mut self, field: &'static str, name: &str) {
+        if name.contains(is_control_character) {
+            self.add(field, name, "free of control characters");
         }
     }
 
@@ -191,10 +225,25 @@ impl Config {
         faults.length("name", self.name.len(), 0, MAX_NAME);
         faults.length("zone", self.zone.len(), 0, MAX_NAME);
         faults.length("metadata", self.metadata.len(), 0, MAX_METADATA);
+
+        faults.printable("cluster_name", &self.cluster_name);
+        faults.printable("name", &self.name);
+        faults.printable("zone", &self.zone);
+        for voter in self.locks.voter_names() {
+            faults.printable("voters", voter);
+        }
     }
 
     fn check_cluster(&self, faults: &mut Faults) {
-        self.locks.check(faults);
+        match self.locks.witness_url().and_then(find_stray_character) {
+            Some(stray) => {
+                let allowed = "free of white space and control characters, because they can select a \
+                    different record. If replicas are running with this URL, stop them all before you \
+                    correct it";
+                faults.add("witness", format_args!("(a URL with {stray})"), allowed);
+            }
+            None => self.locks.check(faults),
+        }
         if self.locks.mode() == LockMode::Alone {
             self.check_alone(faults);
         }
