@@ -45,7 +45,7 @@ constructors! {
         lock_lost => LockLost { key: String, token: u64, reason: LostReason }
         member_left => MemberLeft { member: Member, reason: LeaveReason }
         member_unreachable => MemberUnreachable { id: NodeId, addr: SocketAddr }
-        messages_lost => MessagesLost { from: NodeId, topic: Option<String> }
+        messages_lost => MessagesLost { from: Option<NodeId>, topic: Option<String> }
         quarantine_ended => QuarantineEnded { id: NodeId }
         quarantined => Quarantined { id: NodeId, addr: SocketAddr, reasons: Vec<QuarantineReason> }
         quorum_changed => QuorumChanged { has_quorum: bool, present: usize }

@@ -32,6 +32,7 @@ mod tombstones;
 
 use crate::base::{Config, DropReason, Duration, Instant, Member, NodeId, Timers, Usage, canonical};
 use crate::crypto::{Rng, Stream};
+use crate::event::ClusterEvent;
 use crate::log::debug;
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, kind};
@@ -45,6 +46,7 @@ use gossip::Gossip;
 use heal::LostMembers;
 use leave::Leave;
 use peers::Peers;
+use record::Incarnation;
 pub(crate) use scope::Dial;
 use scope::{Scope, Timer, Timing};
 use table::MemberTable;
@@ -91,6 +93,9 @@ pub(crate) struct Membership {
     timers: Timers<Timer>,
     rng: Rng,
     dials: VecDeque<Dial>,
+    started_at: Instant,
+    /// The latest incarnation in which this node is known to have been declared failed.
+    last_failure: Option<Incarnation>,
 }
 
 /// Builds the [`Scope`] for a call into a component. This is a macro because it has to borrow individual
@@ -124,6 +129,8 @@ impl Membership {
             timers: Timers::default(),
             rng: Rng::new(seed, Stream::Membership),
             dials: VecDeque::new(),
+            started_at: now,
+            last_failure: None,
         }
     }
 
@@ -209,6 +216,12 @@ impl Membership {
             debug!("membership", late_by = ?(cx.now - due), "a timer fired late");
             cx.stats.late_timeouts += 1;
             self.detector.handle_late_timers(lend!(self, cx));
+        }
+
+        // The others may have removed this node during such a pause. It would not find out if it refuted an
+        // earlier suspicion first, so it has to assume that broadcasts have left it out.
+        if cx.now - due > cx.config.tuning.suspect_timeout && self.table.len() > 0 {
+            cx.emit(ClusterEvent::messages_lost(None, None));
         }
         self.check_isolation(cx);
 
@@ -326,6 +339,21 @@ impl Membership {
         let cx = lend!(self, cx);
         let partners = self.detector.partners();
         self.leave.start(cx, &mut self.peers, partners, leader);
+    }
+
+    /// Makes this node's departure [quiet](record::Flags::quiet). Call it before [`leave`](Self::leave).
+    pub(crate) const fn declare_quiet(&mut self) {
+        self.table.declare_quiet();
+    }
+
+    /// Returns whether a process has left, and has said that nobody has missed a message from it.
+    pub(crate) fn has_left_quietly(&self, id: NodeId) -> bool {
+        self.table.tombstones().has_left_quietly(id)
+    }
+
+    /// Returns whether [`leave`](Self::leave) has been called.
+    pub(crate) const fn is_leaving(&self) -> bool {
+        self.leave.has_started()
     }
 
     /// Returns whether leaving is complete. After that, nothing is sent or handled.

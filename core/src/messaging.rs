@@ -20,7 +20,11 @@
 //! The receiver draws a random *epoch* when it creates its state for a sender, and every fragment carries
 //! that epoch. If the receiver has lost this state, it reports the epoch as stale. The sender then fails the
 //! calls that it had sent completely instead of retransmitting them, so no request runs twice.
+//!
+//! **Losses.** A sender reports each plain message that it gives up to its receiver (`sender/loss`), and each
+//! broadcast to the processes that were not members at the time (`absences`). Requests are never reported.
 
+mod absences;
 mod audiences;
 mod broadcasts;
 mod calls;
@@ -47,7 +51,8 @@ use crate::event::{
     Target,
 };
 use crate::outbox::{BadFrame, Context};
-use crate::wire::FrameWriter;
+use crate::wire::{FrameWriter, Wire as _, kind};
+use absences::Absences;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
@@ -58,7 +63,7 @@ use bytes::Bytes;
 use calls::Submission;
 use core::cmp::Reverse;
 use core::net::SocketAddr;
-use frame::{CallResult, STATUS_OK, encode_answer};
+use frame::{CallResult, Lost, STATUS_OK, encode_answer};
 use numbers::Generation;
 use outcomes::{Outcomes, Receivers, finish};
 use peer::{Common, Peer};
@@ -137,14 +142,6 @@ struct MemoryUser<K> {
     key: K,
 }
 
-/// A member that has failed and may return.
-#[derive(Debug)]
-struct AbsentMember {
-    id: NodeId,
-    /// The number of the last broadcast that it did not miss.
-    last_received: u64,
-}
-
 /// The point at which this node began preparing to leave.
 #[derive(Clone, Copy, Debug)]
 struct LeaveStart {
@@ -168,10 +165,10 @@ pub(crate) struct Messaging {
     answer_bytes: usize,
     value_bytes: usize,
     broadcasts: Broadcasts,
-    /// Failed members, oldest failure first.
-    absent: VecDeque<AbsentMember>,
-    /// Number of the latest broadcast. It starts at 1, so that a lower number exists.
-    last_broadcast: u64,
+    absences: Absences,
+    /// Whether a plain broadcast was refused because this node is leaving. Its caller cannot retry, so all members
+    /// have missed it.
+    has_abandoned_broadcast: bool,
     last_id: MessageId,
     leave_start: Option<LeaveStart>,
 }
@@ -196,8 +193,8 @@ impl Messaging {
             answer_bytes: 0,
             value_bytes: 0,
             broadcasts: Broadcasts::default(),
-            absent: VecDeque::new(),
-            last_broadcast: 1,
+            absences: Absences::default(),
+            has_abandoned_broadcast: false,
             last_id: MessageId(0),
             leave_start: None,
         }
@@ -314,7 +311,9 @@ impl Messaging {
                 broadcast.deadline
             };
 
-            self.last_broadcast += 1;
+            if !broadcast.message.kind.is_request() {
+                self.absences.on_broadcast();
+            }
             cx.events.push_back(Event::Departed(id));
             let count = broadcast.receivers(members, self.id).count();
             self.common.outcomes.expect(cx, id, Receivers::Many(count));
@@ -322,7 +321,7 @@ impl Messaging {
             let message = &broadcast.message;
             for to in broadcast.receivers(members, self.id) {
                 if self.common.audiences.is_skipped(&message.topic, to) || self.is_full(to, message) {
-                    self.skip(cx, id, &message.topic, to);
+                    self.skip(cx, id, message, to);
                     continue;
                 }
 
@@ -389,14 +388,19 @@ impl Messaging {
         self.windows(to).is_some_and(has_no_room) && self.common.audiences.has_open(&message.topic, to)
     }
 
-    /// Fails a broadcast for one receiver. The receiver is told when it misses the first of a run.
-    fn skip(&mut self, cx: &mut Context<'_>, id: MessageId, topic: &Bytes, to: NodeId) {
-        let missed = self.common.audiences.skip(topic, to);
+    /// Fails a broadcast for one receiver.
+    fn skip(&mut self, cx: &mut Context<'_>, id: MessageId, message: &NewMessage, to: NodeId) {
+        let missed = self.common.audiences.skip(&message.topic, to);
         if missed == 1 {
-            let topic = topic.clone();
+            let topic = message.topic.clone();
             cx.events
                 .push_back(Event::Pressure(Pressure::SkippingBegan { to, topic }));
-            self.with_peer(cx, to, |peer, cx, _| peer.sender_mut().report_loss(cx.now, None));
+        }
+
+        if !message.kind.is_request() {
+            self.with_peer(cx, to, |peer, cx, common| {
+                peer.with_calls(cx, common, |calls, scope| calls.on_skipped(scope, &message.topic))
+            });
         }
 
         cx.stats.messages_refused += 1;
@@ -610,7 +614,8 @@ impl Messaging {
     /// Fails all outgoing messages because this node is leaving. The application can still read and answer
     /// incoming ones.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
-        while let Some((id, _)) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
+        while let Some((id, broadcast)) = self.broadcasts.pop_expired(Instant::FAR_FUTURE) {
+            self.abandon_broadcast(broadcast.message.kind);
             refuse_broadcast(cx, id, DeliveryError::Leaving);
         }
 
@@ -618,6 +623,50 @@ impl Messaging {
         for id in peers {
             self.with_peer(cx, id, Peer::leave);
         }
+    }
+
+    /// Records a broadcast that cannot depart because this node is leaving.
+    pub(crate) const fn abandon_broadcast(&mut self, kind: MessageKind) {
+        self.has_abandoned_broadcast |= !kind.is_request();
+    }
+
+    /// Returns whether no process at all can have missed a message from this node without having been told.
+    pub(crate) fn is_quiet(&self) -> bool {
+        let owes_report = self.peers.keys().any(|&id| id != self.id && self.owes_report(id));
+        !owes_report && !self.absences.has_missable() && !self.has_abandoned_broadcast
+    }
+
+    fn owes_report(&self, id: NodeId) -> bool {
+        let entry = self.peers.get(&id);
+        self.has_abandoned_broadcast || entry.is_some_and(|entry| entry.peer.has_unacknowledged_loss())
+    }
+
+    /// Tells those of `members` that know of all their losses that there will be no more. Call this only after
+    /// [`leave`](Self::leave).
+    ///
+    /// The report is not retransmitted. A member that doesn't get it merely assumes a loss.
+    pub(crate) fn send_final_reports(&self, cx: &mut Context<'_>, members: &[NodeId]) {
+        for &id in members {
+            if !self.owes_report(id) {
+                cx.send(id, kind::LOST, |buf| Lost::FINAL.put(buf));
+            }
+        }
+    }
+
+    /// Returns whether a member has sent its [final report](Self::send_final_reports).
+    pub(crate) fn has_final_report(&self, id: NodeId) -> bool {
+        self.peers
+            .get(&id)
+            .is_some_and(|entry| entry.peer.has_final_report())
+    }
+
+    /// Returns whether a process was removed without having left, and has not returned.
+    pub(crate) fn is_absent(&self, id: NodeId) -> bool {
+        self.absences.contains(id)
+    }
+
+    pub(crate) fn has_absent_members(&self) -> bool {
+        self.absences.len() > 0
     }
 
     /// Drops all state for a member that left, failed or was replaced. All messages for it fail.
@@ -635,26 +684,18 @@ impl Messaging {
 
         // A member that did not leave on purpose may return, and must then be told if it has missed anything.
         if reason != LeaveReason::Left {
-            // The member that failed first is the least likely to return.
-            if self.absent.len() >= self.common.limits.peers {
-                self.absent.pop_front();
+            self.absences.on_removed(id, self.common.limits.peers);
+            if has_missed {
+                self.absences.on_untold_loss();
             }
-
-            // After a loss, count the latest broadcast as missed, so that `member_joined` reports it.
-            let last_received = self.last_broadcast - u64::from(has_missed);
-            self.absent.push_back(AbsentMember { id, last_received });
         }
     }
 
     /// Handles a process that became a member, perhaps again. If it has missed a message, the loss is
     /// reported to it.
     pub(crate) fn member_joined(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let Some(index) = self.absent.iter().position(|absent| absent.id == id) else {
-            return;
-        };
-
-        let absent = self.absent.remove(index);
-        if absent.is_some_and(|absent| absent.last_received < self.last_broadcast) {
+        let has_missed = self.absences.on_joined(id);
+        if has_missed {
             self.with_peer(cx, id, |peer, cx, _| peer.sender_mut().report_loss(cx.now, None));
         }
     }
@@ -761,7 +802,7 @@ impl Messaging {
     pub(crate) fn usage(&self, usage: &mut Usage) {
         let limits = &self.common.limits;
         usage.row("channels", self.peers.len(), limits.peers + 1);
-        usage.row("absent members", self.absent.len(), limits.peers);
+        usage.row("absent members", self.absences.len(), limits.peers);
         usage.row("waiting broadcasts", self.broadcasts.len(), MAX_QUEUED);
         usage.row("bytes of values", self.value_bytes, limits.value_bytes);
 

@@ -5,6 +5,7 @@
 //! the parts, and the driver collects the results through the `poll_*` methods in `outputs`.
 
 mod locks;
+mod losses;
 mod messages;
 mod outputs;
 mod settle;

@@ -22,7 +22,8 @@ use std::task::{Context, Poll};
 ///
 /// # Limits
 /// Buffers up to 1,024 unread events. Beyond that, the oldest are dropped, and [`ClusterEvent::Lagged`]
-/// reports how many. The initial joins do not count towards this limit, and are never dropped.
+/// reports how many. The initial joins do not count towards this limit, and are never dropped. Any
+/// [`ClusterEvent::MessagesLost`] among the dropped events are merged into one, which follows `Lagged`.
 #[derive(Debug)]
 pub struct Events {
     queue: Arc<EventQueue>,

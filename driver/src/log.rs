@@ -144,8 +144,11 @@ fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) 
         ClusterEvent::Ready => log!(info, "discovery finished"),
         ClusterEvent::MessagesLost { from, topic, .. } => {
             let topic = topic.as_deref();
-            let name = known_name(*from);
-            warn!(target: MESSAGES, %node, %from, name, topic, "messages from a member may have been lost");
+            let name = from.and_then(known_name);
+            let from = from.map(tracing::field::display);
+
+            // This is routine at each start in a cluster with broadcasts. Faults have warnings of their own.
+            info!(target: MESSAGES, %node, from, name, topic, "messages may have been lost");
         }
 
         ClusterEvent::ResolveFailed { host, reason, .. } => {

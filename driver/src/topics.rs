@@ -119,8 +119,8 @@ impl Cluster {
 /// **A receiver that holds up the others is skipped.** That happens if another receiver has had no backlog for
 /// half of the timeout, and this one has either taken nothing for that long, or is about to make the call fail.
 /// It then misses the topic's broadcasts until it has caught up, and its answer to each is
-/// [`MessageError::Full`]. It gets [`MessagesLost`](crate::ClusterEvent::MessagesLost) when the gap begins, and
-/// again once the gap has ended and it has handled everything before it.
+/// [`MessageError::Full`]. It gets [`MessagesLost`](crate::ClusterEvent::MessagesLost) while it misses messages,
+/// and again once it has handled everything before the gap.
 ///
 /// If all receivers are behind, nobody is skipped. The call fails with `Full`, and sends nothing.
 ///
@@ -142,9 +142,9 @@ impl Cluster {
 /// node that has just started may not know all members, so such a call waits, within its timeout, until the node
 /// has been [ready](Cluster::ready) once. With `cluster_size` or `voters`, it also waits for a quorum.
 ///
-/// A process that is paused or disconnected stops being a member for a while. When it rejoins, it gets
+/// A node that may have missed a broadcast or a cast, for whatever reason, gets
 /// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If you keep a cache up to date with
-/// broadcasts, reload it after this event.
+/// broadcasts, reload it after this event. Requests never cause it.
 ///
 /// # Limits
 /// A topic has a window for each receiver. The window holds up to 256 messages that have not reached the
@@ -210,7 +210,8 @@ impl<Q, R> Topic<Q, R> {
 
     /// Sends a message to a node, and waits until that node has queued it.
     ///
-    /// The handler's reply is ignored. If the handler fails, the receiver logs the error.
+    /// The handler's reply is ignored. If the handler fails, the receiver logs the error, and gets
+    /// [`MessagesLost`](crate::ClusterEvent::MessagesLost).
     ///
     /// # Errors
     /// Any [`MessageError`] that does not come from the handler.
@@ -229,8 +230,8 @@ impl<Q, R> Topic<Q, R> {
     /// Sends a message to a node, and waits only until there is room for it locally.
     ///
     /// This lets one task have many messages in flight. Once accepted, the message has no timeout. If its
-    /// receiver fails or does not serve the topic, the only trace of that is in
-    /// the `messages_refused` [metric](crate::status::Stats#metrics).
+    /// receiver fails or does not serve the topic, the sender only sees that in
+    /// its `messages_refused` [metric](crate::status::Stats#metrics).
     ///
     /// # Errors
     /// Only errors that mean that nothing was sent, such as [`MessageError::UnknownMember`] and

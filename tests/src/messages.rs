@@ -417,12 +417,23 @@ async fn member_learns_of_casts_that_it_has_missed(rt: Runtime) {
     let absent = FaultyNode::start(rt, crate::local_config().seed(sender.local_addr().to_string())).await;
     let nodes = vec![sender, absent.cluster.clone()];
     wait_for_members(rt, &nodes).await;
-    let mut events = nodes[1].events();
+    let _served = numbers(&nodes[1]).serve(|_, _| async { Err("no message should arrive".into()) });
     absent.cut_off();
-    wait_until(rt, "a failure", || nodes[0].members().is_empty()).await;
+    wait_until(rt, "a failure", || {
+        nodes.iter().all(|node| node.members().is_empty())
+    })
+    .await;
     assert_eq!(numbers(&nodes[0]).without_self().cast_all(&1).await, Ok(()));
+
+    let mut events = nodes[1].events();
     absent.reconnect();
-    let loss = Some(quorate::ClusterEvent::messages_lost(nodes[0].id(), None));
-    finish(rt, "a report", async { while events.next().await != loss {} }).await;
+    let report = async {
+        while !matches!(events.next().await, Some(quorate::ClusterEvent::MemberJoined(_))) {}
+        while !matches!(
+            events.next().await,
+            Some(quorate::ClusterEvent::MessagesLost { .. })
+        ) {}
+    };
+    finish(rt, "a report after the return", report).await;
     shutdown(rt, nodes).await;
 }

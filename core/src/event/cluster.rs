@@ -43,22 +43,28 @@ pub enum ClusterEvent {
     /// All seeds have been tried, and those that answered have sent their member lists. The node waits for
     /// those lists until 10 s after startup. Reported once per node.
     Ready,
-    /// Messages from a member to this node were lost, or may have been. Reload any data that you keep up to
-    /// date through messages.
+    /// This node may have missed a broadcast or a cast. Reload any data that you keep up to date through messages.
     ///
-    /// This can happen if this process was paused, was disconnected, or reads its messages too slowly. Later
-    /// messages either arrive or are reported lost in the same way. A sender sends at most one report per
-    /// second, and one always follows its last loss.
+    /// It is the only event that a cache has to watch once it has loaded. The possible causes are:
+    ///
+    /// - This node was paused or partitioned, or a sender did not know it yet, as is common right after a start.
+    /// - A process failed, or left before it had delivered everything.
+    /// - This node was too slow, so that a message expired or a broadcast skipped it.
+    /// - A message was too large or could not be decoded, or its handler failed or was dropped.
+    /// - A topic is now served whose messages were refused earlier.
+    ///
+    /// Requests cause no such event, and neither does a member that leaves with everything delivered.
+    ///
+    /// `Cluster::events` merges losses into at most one event per second, and one always follows the last loss. If
+    /// older messages from the sender have yet to be handled, the event is repeated after them, because they could
+    /// overwrite what you have reloaded. A node gets no event before it has served a topic.
+    ///
+    /// A sans-IO node reports each loss on its own, and leaves the last two causes to its application.
     #[non_exhaustive]
     MessagesLost {
-        /// The sender, which can be this node.
-        from: NodeId,
-        /// `None` if any topic may be affected.
-        ///
-        /// Otherwise this is a second report, after messages on this topic were skipped or timed out because
-        /// this node was too slow. The async API delays such a report until the messages from before the gap have been handled, so
-        /// that they cannot overwrite what you reload. It stops waiting if the sender leaves. If the handlers make
-        /// no progress for 10 s, it reports the loss without a topic in the meantime.
+        /// The sender, which can be this node. `None` if any sender may be affected.
+        from: Option<NodeId>,
+        /// The topic. `None` if any topic may be affected.
         topic: Option<String>,
     },
     /// A seed name could not be resolved, has no addresses, or is taking more than 10 s to resolve. The node
@@ -352,7 +358,10 @@ impl fmt::Display for ClusterEvent {
             }
             Self::Ready => f.write_str("discovery finished"),
             Self::MessagesLost { from, topic } => {
-                write!(f, "messages from {from}")?;
+                f.write_str("messages")?;
+                if let Some(from) = from {
+                    write!(f, " from {from}")?;
+                }
                 if let Some(topic) = topic {
                     write!(f, " on topic {topic:?}")?;
                 }

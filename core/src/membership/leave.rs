@@ -14,6 +14,9 @@ const TRIES: u32 = 3;
 /// Number of acknowledgements to wait for. Two members are enough to gossip the departure to the others.
 const REQUIRED_ACKS: usize = 2;
 
+/// The byte that ends the LEAVE of a [quiet](super::record::Flags::quiet) process.
+pub(super) const QUIET: u8 = 1;
+
 /// The progress of this node's departure.
 #[derive(Debug)]
 pub(super) enum Leave {
@@ -115,7 +118,12 @@ impl Leave {
             leave.tries += 1;
             let own = cx.table.own_record();
             for &peer in &leave.unacknowledged {
-                cx.send(peer, kind::LEAVE, |buf| (own.id, own.incarnation).put(buf));
+                cx.send(peer, kind::LEAVE, |buf| {
+                    (own.id, own.incarnation).put(buf);
+                    if own.flags.quiet {
+                        buf.push(QUIET);
+                    }
+                });
             }
         }
 

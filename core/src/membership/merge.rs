@@ -6,8 +6,9 @@
 use super::details::Details;
 use super::detector::Verdict;
 use super::exchange::arm_compare;
+use super::leave::QUIET;
 use super::peers::Purpose;
-use super::record::{Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
+use super::record::{Flags, Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
 use super::table::Entry;
 use super::{Membership, Scope, Source, Timer, lend};
 use crate::base::{DropReason, NodeId};
@@ -106,7 +107,7 @@ impl Membership {
                 self.details.request(cx, id, source.sender());
             }
             None if is_expired => return None,
-            _ => self.add_tombstone(cx, *record),
+            _ => self.record_unseen_departure(cx, *record),
         }
 
         if source.is_news() {
@@ -143,6 +144,10 @@ impl Membership {
             return None;
         }
 
+        if record.state == State::Left {
+            self.table.get_mut(id)?.set_quiet(record.flags.quiet);
+        }
+
         match record.state {
             State::Left if self.may_be_alive(cx, id) => self.detector.check_departure(lend!(self, cx), id),
             State::Left => self.remove_member(cx, id, LeaveReason::Left, record.incarnation),
@@ -161,7 +166,7 @@ impl Membership {
                     record.send(cx, id);
                 }
             }
-            State::Failed if record.replaced => {
+            State::Failed if record.flags.replaced => {
                 self.remove_member(cx, id, LeaveReason::Replaced, record.incarnation)
             }
             State::Failed => self.remove_member(cx, id, LeaveReason::Failed, record.incarnation),
@@ -184,9 +189,16 @@ impl Membership {
             return;
         }
 
+        // Broadcasts have left this node out, and their senders may be gone before they learn of its return. That
+        // also holds if this node has already refuted the suspicion that led to this record.
+        if record.state == State::Failed && Some(record.incarnation) > self.last_failure {
+            self.last_failure = Some(record.incarnation);
+            cx.emit(ClusterEvent::messages_lost(None, None));
+        }
+
         // Only a higher incarnation can override a record that outranks this node's own.
         if record.rank() > own.rank() {
-            if record.replaced {
+            if record.flags.replaced {
                 // Another process answers at that address. Members that saw this node there may be
                 // partitioned.
                 self.peers.forget_observed(record.addr);
@@ -278,13 +290,16 @@ impl Membership {
         from: NodeId,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        let (leaver, incarnation) = <(NodeId, Incarnation)>::decode(body).ok_or(BadFrame)?;
+        let mut reader = Reader::new(body);
+        let (leaver, incarnation) = <(NodeId, Incarnation)>::read(&mut reader).ok_or(BadFrame)?;
+        let quiet = reader.u8() == Some(QUIET);
         if leaver != from {
             return Err(BadFrame);
         }
 
         cx.send(from, kind::LEAVE_ACK, |_| {});
-        if self.table.contains(from) {
+        if let Some(entry) = self.table.get_mut(from) {
+            entry.set_quiet(quiet);
             self.remove_member(cx, from, LeaveReason::Left, incarnation);
             return Ok(());
         }
@@ -300,10 +315,11 @@ impl Membership {
                 addr,
                 incarnation,
                 state: State::Left,
+                flags: Flags { quiet, ..Flags::NONE },
                 age: 0,
                 ..old.unwrap_or(self.table.own_record())
             };
-            self.add_tombstone(cx, record);
+            self.record_unseen_departure(cx, record);
             self.spread(cx, from);
         }
         Ok(())
@@ -462,6 +478,7 @@ impl Membership {
         reason: LeaveReason,
         incarnation: Incarnation,
     ) {
+        let is_quiet = self.table.get(id).is_some_and(Entry::is_quiet);
         let Some(last) = self.take_member(cx, id, reason) else {
             return;
         };
@@ -473,7 +490,10 @@ impl Membership {
                 _ => State::Failed,
             },
             incarnation,
-            replaced: reason == LeaveReason::Replaced,
+            flags: Flags {
+                replaced: reason == LeaveReason::Replaced,
+                quiet: reason == LeaveReason::Left && is_quiet,
+            },
             accuser: NodeId::MIN,
             ..last
         };
@@ -500,6 +520,18 @@ impl Membership {
 
         cx.emit(ClusterEvent::MemberLeft { member, reason });
         Some(entry.record())
+    }
+
+    /// Stores the tombstone of a process that is not a member here.
+    ///
+    /// The process was a member elsewhere. If it ran at the same time as this node, it may have sent broadcasts that
+    /// never arrived here, and can no longer report them.
+    fn record_unseen_departure(&mut self, cx: &mut Context<'_>, record: Record) {
+        let has_overlapped = u64::from(record.age) <= (cx.now - self.started_at).as_secs();
+        if has_overlapped && !record.has_left_quietly() {
+            cx.emit(ClusterEvent::messages_lost(Some(record.id), None));
+        }
+        self.add_tombstone(cx, record);
     }
 
     fn add_tombstone(&mut self, cx: &mut Context<'_>, record: Record) {

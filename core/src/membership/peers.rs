@@ -1,7 +1,7 @@
 //! The processes with an open session, and the JOIN with which this node introduces itself to each of them.
 
 use super::details::Details;
-use super::record::{Incarnation, NO_ADDR, Record, State, is_reachable};
+use super::record::{Flags, Incarnation, NO_ADDR, Record, State, is_reachable};
 use super::scope::{Scope, Timer};
 use crate::base::{Backoff, DropReason, Duration, IdMap, NodeId, Role};
 use crate::crypto::Rng;
@@ -334,7 +334,7 @@ impl Peers {
                 state: State::Alive,
                 role,
                 version,
-                replaced: false,
+                flags: Flags::NONE,
                 details,
                 accuser: NodeId::MIN,
                 age: 0,

@@ -1,7 +1,7 @@
 //! The records that this node holds: its own, the members', and the tombstones of departed members.
 
 use super::details::{Details, DetailsVersion};
-use super::record::{Incarnation, NO_ADDR, Record, State};
+use super::record::{Flags, Incarnation, NO_ADDR, Record, State};
 use super::tombstones::Tombstones;
 use crate::base::{Config, IdMap, Instant, Member, MemberState, NodeId, Role, SMALL_CLUSTER, canonical};
 use crate::crypto::scramble;
@@ -21,6 +21,8 @@ pub(super) struct Entry {
     received_details: DetailsVersion,
     /// The latest known accuser.
     accuser: NodeId,
+    /// Whether the latest report of its departure was [quiet](Flags::quiet).
+    is_quiet: bool,
 }
 
 const fn member_state(state: State) -> MemberState {
@@ -49,6 +51,7 @@ impl Entry {
             details: record.details,
             received_details: DetailsVersion::NONE,
             accuser: record.accuser,
+            is_quiet: false,
         }
     }
 
@@ -67,11 +70,19 @@ impl Entry {
             },
             role: self.member.role,
             version: self.member.version,
-            replaced: false,
+            flags: Flags::NONE,
             details: self.details,
             accuser: self.accuser,
             age: 0,
         }
+    }
+
+    pub(super) const fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
+    pub(super) const fn set_quiet(&mut self, is_quiet: bool) {
+        self.is_quiet = is_quiet;
     }
 
     pub(super) const fn suspect(&mut self, accuser: NodeId) {
@@ -151,6 +162,7 @@ pub(super) struct MemberTable {
     tombstones: Tombstones,
     /// Combined hash of the other members and their incarnations; see `member_hash`.
     hash: u64,
+    own_flags: Flags,
 }
 
 impl MemberTable {
@@ -170,6 +182,7 @@ impl MemberTable {
             voters,
             tombstones: Tombstones::new(config.tuning.tombstone_timeout),
             hash: 0,
+            own_flags: Flags::NONE,
         }
     }
 
@@ -191,6 +204,10 @@ impl MemberTable {
         self.incarnation = Incarnation(self.incarnation.max(reported).0.saturating_add(1));
     }
 
+    pub(super) const fn declare_quiet(&mut self) {
+        self.own_flags.quiet = true;
+    }
+
     /// Returns this node's record about itself.
     pub(super) fn own_record(&self) -> Record {
         Record {
@@ -200,7 +217,7 @@ impl MemberTable {
             state: State::Alive,
             role: self.role,
             version: PROTOCOL_VERSIONS.1,
-            replaced: false,
+            flags: self.own_flags,
             details: DetailsVersion::OWN,
             accuser: NodeId::MIN,
             age: 0,

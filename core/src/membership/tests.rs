@@ -2,7 +2,7 @@
 
 use super::details::DetailsVersion;
 use super::peers::Purpose;
-use super::record::{Incarnation, Rank, Record, State};
+use super::record::{Flags, Incarnation, Rank, Record, State};
 use super::*;
 use crate::base::{MemberState, Role};
 use crate::event::{ClusterEvent, Event, LeaveReason};
@@ -31,7 +31,10 @@ impl Arbitrary for Record {
             state: *g.choose(&states).unwrap(),
             role: *g.choose(&[Role::Eligible, Role::Observer]).unwrap(),
             version: 1,
-            replaced: bool::arbitrary(g),
+            flags: Flags {
+                replaced: bool::arbitrary(g),
+                quiet: bool::arbitrary(g),
+            },
             details: DetailsVersion(u32::arbitrary(g)),
             accuser: NodeId::from_bytes([9; 16]),
             age: u16::arbitrary(g),
@@ -596,7 +599,10 @@ fn replaced_node_adopts_address_that_only_one_member_reports() {
         m.peers.set_observed(reporter, addr);
         let tombstone = Record {
             state: State::Failed,
-            replaced: true,
+            flags: Flags {
+                replaced: true,
+                ..Flags::NONE
+            },
             ..m.table.own_record()
         };
         m.merge_own_record(cx, &tombstone, reporter);

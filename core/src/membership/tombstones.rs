@@ -90,6 +90,11 @@ impl Tombstones {
         self.get(now, id)
     }
 
+    pub(super) fn has_left_quietly(&self, id: NodeId) -> bool {
+        let tombstone = self.by_id.get(&id);
+        tombstone.is_some_and(|tombstone| tombstone.record.has_left_quietly())
+    }
+
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.by_id.keys().copied()
     }

@@ -98,18 +98,19 @@ impl Call {
 
     /// Returns whether the peer must be told that it has missed this message, or may have.
     fn is_lost(&self, error: &DeliveryError) -> bool {
-        let is_request = self.kind.is_request();
+        // The caller of a request gets its outcome, and decides what to do.
+        if self.kind.is_request() {
+            return false;
+        }
+
         match error {
             DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => {
-                self.is_broadcast || !(self.is_awaited || is_request)
+                self.is_broadcast || !self.is_awaited
             }
             // A message can also expire at its receiver, in front of a full queue.
-            DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving => match self.stage
-            {
-                Stage::Queued { .. } => self.is_broadcast,
-                Stage::InLane(_) => true,
-                Stage::Arrived => !is_request,
-            },
+            DeliveryError::Timeout | DeliveryError::Disconnected | DeliveryError::Leaving => {
+                self.is_broadcast || !matches!(self.stage, Stage::Queued { .. })
+            }
             _ => false,
         }
     }
@@ -348,6 +349,16 @@ impl Calls {
         }
     }
 
+    /// Reports a plain broadcast that has skipped the peer.
+    pub(super) fn on_skipped(&mut self, scope: &mut CallScope<'_, '_>, topic: &Bytes) {
+        let window = WindowId {
+            topic: topic.clone(),
+            has_key: false,
+        };
+        scope.sender.report_loss(scope.cx.now, None);
+        self.report_gap(scope, &window);
+    }
+
     /// Removes a call and reports its outcome.
     fn end(&mut self, scope: &mut CallScope<'_, '_>, id: MessageId, answer: CallResult) {
         let Some(call) = self.remove(scope, id) else {
@@ -359,7 +370,7 @@ impl Calls {
                 scope.sender.report_loss(scope.cx.now, None);
 
                 // A message that found no room has older ones ahead of it, so it needs a second report.
-                if matches!(error, DeliveryError::Full | DeliveryError::Timeout) && !call.has_key() {
+                if matches!(error, DeliveryError::Full | DeliveryError::Timeout) {
                     self.report_gap(scope, &call.window);
                 }
             }
@@ -371,9 +382,6 @@ impl Calls {
         if let Some(leg) = call.leg(scope)
             && let Some(missed) = scope.audiences.on_ended(leg, &answer)
         {
-            // Each earlier broadcast has reached the receiver's mailbox or has been given up, so the receiver can
-            // order this report after them.
-            scope.sender.report_loss(scope.cx.now, Some(leg.topic.clone()));
             scope
                 .cx
                 .events

@@ -456,6 +456,15 @@ pub(super) struct Lost {
     pub(super) topic: Option<Bytes>,
 }
 
+impl Lost {
+    /// The report with which a leaving node says that it has no more losses to report.
+    pub(super) const FINAL: Self = Self {
+        acknowledged: false,
+        number: Generation::NONE,
+        topic: None,
+    };
+}
+
 impl Wire for Lost {
     fn put(&self, out: &mut impl Output) {
         (self.acknowledged, self.number).put(out);

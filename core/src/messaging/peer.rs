@@ -69,6 +69,8 @@ pub(super) struct Peer {
     peer_notice: Notice,
     /// Whether the current silence has been reported.
     is_reported: bool,
+    /// Whether the peer is leaving, and has said that it has no more losses to report.
+    has_final_report: bool,
 }
 
 impl Peer {
@@ -85,6 +87,7 @@ impl Peer {
             own_notice: Notice::None,
             peer_notice: Notice::None,
             is_reported: false,
+            has_final_report: false,
         }
     }
 
@@ -99,6 +102,14 @@ impl Peer {
     /// Returns the size of the unacknowledged answers, in bytes.
     pub(super) const fn answer_bytes(&self) -> usize {
         self.sender.bytes(LaneId::Unordered)
+    }
+
+    pub(super) fn has_unacknowledged_loss(&self) -> bool {
+        self.sender.has_unacknowledged_loss()
+    }
+
+    pub(super) const fn has_final_report(&self) -> bool {
+        self.has_final_report
     }
 
     pub(super) const fn sender_mut(&mut self) -> &mut Sender {
@@ -287,6 +298,10 @@ impl Peer {
 
     /// Handles the peer's report of lost messages, or its acknowledgement of such a report.
     fn on_lost(&mut self, cx: &mut Context<'_>, lost: Lost) {
+        if lost == Lost::FINAL {
+            self.has_final_report = true;
+            return;
+        }
         if lost.acknowledged {
             self.sender.on_loss_ack(cx.now, lost.number);
             return;
@@ -300,7 +315,7 @@ impl Peer {
 
     fn emit_loss(&self, cx: &mut Context<'_>, topic: Option<Bytes>) {
         cx.emit(ClusterEvent::MessagesLost {
-            from: self.id,
+            from: Some(self.id),
             topic: topic.map(|topic| String::from_utf8_lossy(&topic).into_owned()),
         });
     }
@@ -494,11 +509,13 @@ impl Peer {
         for _ in 0..unread_calls {
             cx.stats.drop(DropReason::SenderDeparted);
         }
-        if unread_calls > 0 {
+
+        let is_plain = |arrival: &Arrival| matches!(arrival.head, Head::Data(_));
+        if self.receiver.unread().any(is_plain) {
             self.emit_loss(cx, None);
         }
 
-        self.sender.has_unacknowledged_loss()
+        self.has_unacknowledged_loss()
     }
 
     /// Returns whether there are frames to send.

@@ -31,6 +31,9 @@ impl Node {
     /// Returns a [`SendRefusal`] without queueing anything.
     pub fn send(&mut self, now: Instant, to: Target, message: NewMessage) -> Result<MessageId, SendRefusal> {
         let result = if self.state != State::Running {
+            if !matches!(to, Target::Node(_)) {
+                self.messaging.abandon_broadcast(message.kind);
+            }
             Err(SendRefusal::Leaving)
         } else if let Target::Node(id) = to
             && id != self.id

@@ -84,7 +84,8 @@ impl Node {
 
     /// Advances a [`Node::leave`]: first out of the group, then out of the cluster.
     fn continue_leaving(&mut self, now: Instant) {
-        if self.participant.can_leave() {
+        if self.participant.can_leave() && !self.membership.is_leaving() {
+            self.vouch_for_messages(now);
             let leader = self.participant.lock_leader();
             self.membership.leave(context!(self, now), leader);
         }
@@ -270,6 +271,8 @@ impl Node {
     fn examine_events(&mut self, now: Instant) {
         while let Some(event) = self.events.get(self.examined) {
             self.examined += 1;
+            let loss = self.implied_loss(event);
+
             match event {
                 Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                     let peer = member.id;
@@ -305,6 +308,8 @@ impl Node {
                 }
                 _ => {}
             }
+
+            self.events.extend(loss.map(Event::Cluster));
         }
 
         let alone = self.membership.member_count() == 0;

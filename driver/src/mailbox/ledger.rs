@@ -2,6 +2,7 @@
 
 use super::load::Limit;
 use super::outbox::{Outbox, Output};
+use super::routes::Missed;
 use super::streams::{NewStream, Source, Streams};
 use crate::shared::slot::replace_waker;
 use bytes::Bytes;
@@ -71,6 +72,7 @@ pub(super) struct Ledger {
     refused: u64,
     streams: Streams,
     outbox: Outbox,
+    missed: Missed,
     effects: Effects,
 }
 
@@ -223,6 +225,10 @@ impl Ledger {
 
     pub(super) const fn outbox(&mut self) -> &mut Outbox {
         &mut self.outbox
+    }
+
+    pub(super) const fn missed(&mut self) -> &mut Missed {
+        &mut self.missed
     }
 
     pub(super) fn take_effects(&mut self) -> Effects {

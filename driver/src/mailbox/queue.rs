@@ -314,11 +314,27 @@ impl Queue {
             return;
         };
         ledger.on_ended();
+        if !message.is_request {
+            self.record_miss(ledger, to);
+        }
 
         if was_confirmed && !message.is_request {
             self.report_failure(ledger, to, error);
         } else {
             ledger.answer(to, Err(error));
+        }
+    }
+
+    /// Records a plain message that was not handled.
+    fn record_miss(&self, ledger: &mut Ledger, message: ReplyTo) {
+        let Address::Topic(topic) = &self.address else {
+            return;
+        };
+
+        if self.has_reader() {
+            ledger.missed().on_unhandled(&topic.name, message.sender());
+        } else {
+            ledger.missed().on_unserved(&topic.name);
         }
     }
 
@@ -515,6 +531,7 @@ impl Queue {
             Some(Taken::Request { .. }) => ledger.answer(to, result),
             Some(Taken::Message) => {
                 if let Err(error) = result {
+                    self.record_miss(ledger, to);
                     self.report_failure(ledger, to, error);
                 }
             }
@@ -629,16 +646,27 @@ impl Queue {
         }
     }
 
-    /// Returns the latest of a sender's messages that is waiting or being handled.
-    pub(super) fn latest_from(&self, sender: NodeId) -> Option<ReplyTo> {
-        let all = self.taken.keys().chain(self.waiting.keys());
-        all.filter(|to| to.sender() == sender).max().copied()
+    /// Returns a sender's plain messages that are waiting or being handled.
+    fn unhandled_from(&self, sender: NodeId) -> impl Iterator<Item = ReplyTo> {
+        let taken = self
+            .taken
+            .iter()
+            .filter(|(_, taken)| matches!(taken, Taken::Message));
+        let waiting = self.waiting.iter().filter(|(_, waiting)| !waiting.is_request);
+
+        let all = taken.map(|(&to, _)| to).chain(waiting.map(|(&to, _)| to));
+        all.filter(move |to| to.sender() == sender)
     }
 
-    /// Counts the messages from one sender, up to and including `last`, that are waiting or being handled.
+    /// Returns the latest of a sender's plain messages that is waiting or being handled.
+    pub(super) fn latest_from(&self, sender: NodeId) -> Option<ReplyTo> {
+        self.unhandled_from(sender).max()
+    }
+
+    /// Counts the plain messages from one sender, up to and including `last`, that are waiting or being handled.
     pub(super) fn count_unhandled(&self, last: ReplyTo) -> usize {
-        let all = self.taken.keys().chain(self.waiting.keys());
-        all.filter(|&&to| to.sender() == last.sender() && to <= last)
+        self.unhandled_from(last.sender())
+            .filter(|&to| to <= last)
             .count()
     }
 

@@ -1,6 +1,7 @@
 //! Routes each received message to its mailbox, and decides whether that mailbox has room for it.
 
 mod holder;
+mod missed;
 #[cfg(test)]
 mod tests;
 
@@ -14,6 +15,7 @@ use crate::locking::Lease;
 use crate::shared::work::Work;
 use bytes::Bytes;
 use holder::{Holder, Inboxes, Named, Opened};
+pub(super) use missed::Missed;
 use quorate_core::{Config, DeliveryError, Duration, Instant, Message, MessageId, NodeId, ReplyTo};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -254,8 +256,24 @@ impl Routes {
             Ok(id) => {
                 self.with_queue(id, |queue, ledger| queue.push(ledger, now, message));
             }
-            Err(Refusal::Error(error)) => self.ledger.answer(message.reply_to, Err(error)),
+            Err(Refusal::Error(error)) => self.refuse(&message, error),
             Err(Refusal::NoRoom(limit)) => self.refuse_for_lack_of_room(message, limit),
+        }
+    }
+
+    /// Answers a message that has not entered a mailbox with an error.
+    pub(super) fn refuse(&mut self, message: &Message, error: DeliveryError) {
+        self.ledger.answer(message.reply_to, Err(error));
+        if message.is_request {
+            return;
+        }
+
+        let is_served = self.topic_queue(&message.topic).is_some_and(Queue::has_reader);
+        let missed = self.ledger.missed();
+        if is_served {
+            missed.on_unhandled(&message.topic, message.reply_to.sender());
+        } else {
+            missed.on_unserved(&message.topic);
         }
     }
 
@@ -587,6 +605,8 @@ impl Routes {
             Some(&id) => id,
             None => self.add_topic(topic),
         };
+
+        self.ledger.missed().on_served(topic);
         self.with_queue(id, |queue, ledger| queue.begin_reading(ledger, now))
     }
 

@@ -12,6 +12,45 @@ const MAX_UNREAD: usize = 1024;
 /// Number of events that a node remembers.
 const HISTORY: usize = 100;
 
+/// The fields of a [`ClusterEvent::MessagesLost`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Loss {
+    pub(crate) from: Option<NodeId>,
+    pub(crate) topic: Option<String>,
+}
+
+impl Loss {
+    /// Returns the loss that an event reports, if any.
+    pub(crate) fn of(event: &ClusterEvent) -> Option<Self> {
+        let ClusterEvent::MessagesLost { from, topic, .. } = event else {
+            return None;
+        };
+        Some(Self {
+            from: *from,
+            topic: topic.clone(),
+        })
+    }
+
+    /// Widens `merged` so that it also covers this loss.
+    pub(crate) fn merge_into(self, merged: &mut Option<Self>) {
+        let Some(earlier) = merged else {
+            *merged = Some(self);
+            return;
+        };
+
+        if earlier.from != self.from {
+            earlier.from = None;
+        }
+        if earlier.topic != self.topic {
+            earlier.topic = None;
+        }
+    }
+
+    pub(crate) fn into_event(self) -> ClusterEvent {
+        ClusterEvent::messages_lost(self.from, self.topic)
+    }
+}
+
 /// A node's most recent events with their times, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<VecDeque<(Duration, ClusterEvent)>>);
@@ -82,6 +121,8 @@ struct State {
     events: VecDeque<ClusterEvent>,
     /// The number of events that were dropped since the last `Lagged`.
     lost: u64,
+    /// The reports of lost messages among the dropped events.
+    dropped_loss: Option<Loss>,
     closed: bool,
     waker: Option<Waker>,
 }
@@ -90,8 +131,11 @@ impl EventQueue {
     pub(crate) fn push(&self, event: ClusterEvent) {
         let mut state = lock(&self.0);
         if state.events.len() == MAX_UNREAD {
-            state.events.pop_front();
+            let dropped = state.events.pop_front();
             state.lost += 1;
+            if let Some(loss) = dropped.as_ref().and_then(Loss::of) {
+                loss.merge_into(&mut state.dropped_loss);
+            }
         }
         state.events.push_back(event);
 
@@ -128,6 +172,9 @@ impl EventQueue {
             let lost = std::mem::take(&mut state.lost);
             return Poll::Ready(Some(ClusterEvent::Lagged(lost)));
         }
+        if let Some(loss) = state.dropped_loss.take() {
+            return Poll::Ready(Some(loss.into_event()));
+        }
         if let Some(event) = state.events.pop_front() {
             return Poll::Ready(Some(event));
         }
@@ -155,6 +202,24 @@ mod tests {
         }
         let times = history.to_vec().into_iter().map(|(time, _)| time);
         assert!(times.eq((3..HISTORY as u64 + 3).map(Duration::from_millis)));
+    }
+
+    #[test]
+    fn reports_of_lost_messages_survive_an_overflow_as_one() {
+        let queue = EventQueue::default();
+        let from = Some(NodeId::from_bytes([1; 16]));
+        for topic in ["a", "b"] {
+            queue.push(ClusterEvent::messages_lost(from, Some(topic.into())));
+        }
+        for _ in 0..MAX_UNREAD {
+            queue.push(ClusterEvent::Ready);
+        }
+
+        let mut cx = Context::from_waker(Waker::noop());
+        let merged = ClusterEvent::messages_lost(from, None);
+        for event in [ClusterEvent::Lagged(2), merged, ClusterEvent::Ready] {
+            assert_eq!(queue.poll_next(&mut cx), Poll::Ready(Some(event)));
+        }
     }
 
     #[test]

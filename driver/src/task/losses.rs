@@ -1,19 +1,23 @@
-//! Delays the report that ends a gap in a topic's messages until the messages before that gap have been handled.
+//! Turns the losses that the node and the mailboxes report into the application's `MessagesLost` events.
 //!
-//! The application reloads its state when it gets the report. An older message that was handled after that
-//! would overwrite the fresh state, and the lost messages would never correct it.
+//! The application reloads its state for each event, so they are merged and spaced out. An older message that is
+//! handled after the reload could overwrite the fresh state, and the lost messages would never correct it. So a
+//! loss is reported again once its sender's older messages have been handled.
 
 use crate::mailbox::Mailboxes;
+use crate::shared::event_queue::Loss;
 use quorate_core::{ClusterEvent, Duration, Instant, NodeId, ReplyTo};
 use std::collections::BTreeMap;
 
+/// Minimum time between two events.
+const SPACING: Duration = Duration::from_secs(1);
 /// How often the mailboxes are checked while a report is waiting. Handlers don't wake the driver for a message.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the older messages may make no progress before the loss is reported without its topic. A handler that
+/// How long the older messages may make no progress before the loss is reported anyway. A handler that
 /// never returns would otherwise hold the report back forever.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The fields of a [`ClusterEvent::MessagesLost`] that names a topic.
+/// A sender and a topic that may have lost messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Gap {
     from: NodeId,
@@ -21,8 +25,11 @@ struct Gap {
 }
 
 impl Gap {
-    fn to_event(&self) -> ClusterEvent {
-        ClusterEvent::messages_lost(self.from, Some(self.topic.clone()))
+    fn to_loss(&self) -> Loss {
+        Loss {
+            from: Some(self.from),
+            topic: Some(self.topic.clone()),
+        }
     }
 }
 
@@ -32,13 +39,20 @@ struct Backlog {
     last: ReplyTo,
     /// How many were left at the last check.
     count: usize,
-    /// When to report the loss without its topic, unless `count` changes. `None` once that has been done.
+    /// When to report the loss anyway, unless `count` changes. `None` once that has been done.
     overdue_at: Option<Instant>,
 }
 
-/// The reports that are waiting. There is at most one for each member and each topic that this node serves.
+/// The losses that the application has yet to be told of.
 #[derive(Debug, Default)]
 pub(super) struct PendingLosses {
+    /// All losses that only wait for `next_at`.
+    due: Option<Loss>,
+    /// The earliest time for the next event.
+    next_at: Instant,
+    /// Whether this node is known to have served a topic. Until it has, it has no use for the events.
+    has_served: bool,
+    /// The reports that wait for older messages. Each has at least one such message, which bounds their number.
     waiting: BTreeMap<Gap, Backlog>,
     check_at: Instant,
 }
@@ -51,54 +65,79 @@ impl PendingLosses {
         event: ClusterEvent,
         mut publish: impl FnMut(ClusterEvent),
     ) {
-        if let ClusterEvent::MessagesLost {
-            from,
-            topic: Some(topic),
-            ..
-        } = &event
-            && let Some(last) = mailboxes.latest_from(topic, *from)
-        {
-            let topic = topic.clone();
-            let backlog = Backlog {
-                last,
-                count: 0,
-                overdue_at: None,
-            };
-            self.waiting.insert(Gap { from: *from, topic }, backlog);
+        let Some(loss) = Loss::of(&event) else {
+            publish(event);
             return;
+        };
+
+        match (loss.from, &loss.topic) {
+            // This is the sender's second report of a loss, which only serves to follow the older messages.
+            (Some(from), Some(topic)) => {
+                let is_waiting = self.await_backlog(mailboxes, from, topic.clone());
+                if is_waiting {
+                    return;
+                }
+            }
+            (Some(from), None) => {
+                for topic in mailboxes.topics() {
+                    self.await_backlog(mailboxes, from, topic);
+                }
+            }
+            (None, _) => {}
         }
 
-        // No event about a member follows its departure.
-        if let ClusterEvent::MemberLeft { member, .. } = &event {
-            self.waiting.retain(|gap, _| {
-                if gap.from == member.id {
-                    publish(gap.to_event());
-                }
-                gap.from != member.id
-            });
-        }
-        publish(event);
+        loss.merge_into(&mut self.due);
+        self.publish_due(mailboxes.now(), mailboxes, publish);
+    }
+
+    /// Schedules a report for when a sender's messages on a topic have been handled. Returns `false` if there are
+    /// none.
+    fn await_backlog(&mut self, mailboxes: &Mailboxes, from: NodeId, topic: String) -> bool {
+        let Some(last) = mailboxes.latest_from(&topic, from) else {
+            return false;
+        };
+
+        let backlog = Backlog {
+            last,
+            count: 0,
+            overdue_at: None,
+        };
+        self.waiting.insert(Gap { from, topic }, backlog);
+        true
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        (!self.waiting.is_empty()).then_some(self.check_at)
+        let event = (self.due.is_some() && self.has_served).then_some(self.next_at);
+        let check = (!self.waiting.is_empty()).then_some(self.check_at);
+        event.into_iter().chain(check).min()
     }
 
+    /// Publishes the event that is due, if any.
+    ///
+    /// Call this in every pass, because the mailboxes don't wake the driver for a loss. The watchdog's checks keep
+    /// the delay short.
     pub(super) fn handle_timeout(
         &mut self,
         now: Instant,
         mailboxes: &Mailboxes,
-        mut publish: impl FnMut(ClusterEvent),
+        publish: impl FnMut(ClusterEvent),
     ) {
-        if self.poll_timeout().is_none_or(|at| now < at) {
-            return;
+        if let Some(loss) = mailboxes.take_loss() {
+            loss.merge_into(&mut self.due);
         }
+        if self.check_at <= now {
+            self.check_backlogs(now, mailboxes);
+        }
+        self.publish_due(now, mailboxes, publish);
+    }
+
+    fn check_backlogs(&mut self, now: Instant, mailboxes: &Mailboxes) {
         self.check_at = now + CHECK_INTERVAL;
 
         self.waiting.retain(|gap, backlog| {
             let count = mailboxes.count_unhandled(&gap.topic, backlog.last);
             if count == 0 {
-                publish(gap.to_event());
+                gap.to_loss().merge_into(&mut self.due);
                 return false;
             }
 
@@ -106,9 +145,21 @@ impl PendingLosses {
                 backlog.count = count;
                 backlog.overdue_at = Some(now + PATIENCE);
             } else if backlog.overdue_at.take_if(|at| *at <= now).is_some() {
-                publish(ClusterEvent::messages_lost(gap.from, None));
+                gap.to_loss().merge_into(&mut self.due);
             }
             true
         });
+    }
+
+    fn publish_due(&mut self, now: Instant, mailboxes: &Mailboxes, publish: impl FnOnce(ClusterEvent)) {
+        if self.due.is_none() || now < self.next_at {
+            return;
+        }
+
+        self.has_served = mailboxes.has_served();
+        if let Some(loss) = self.due.take_if(|_| self.has_served) {
+            self.next_at = now + SPACING;
+            publish(loss.into_event());
+        }
     }
 }

@@ -30,12 +30,12 @@ use quorate_core::DeliveryError;
 /// }
 /// ```
 ///
-/// For a serde format, implement it once for all serde types. [The guide][postcard] does that for postcard.
+/// For a serde format, implement it once for all serde types. [The guide][cbor] does that for CBOR.
 ///
-/// [postcard]: https://github.com/quorate/quorate/blob/main/docs/guide/services.md#binary-values-and-other-formats
+/// [cbor]: https://github.com/quorate/quorate/blob/main/docs/guide/services.md#binary-values-and-other-formats
 ///
-/// Old and new replicas exchange values during a rolling update, so check which changes of a type your format
-/// tolerates. Unlike JSON, postcard cannot read a struct that has gained a field.
+/// Old and new replicas exchange values during a rolling update, so use a format that names fields and variants.
+/// One that goes by position, such as postcard, can silently read one as another.
 ///
 /// An error reaches the caller as [`MessageError::BadRequest`] or [`MessageError::BadReply`].
 pub trait Codec<T> {

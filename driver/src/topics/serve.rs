@@ -50,7 +50,8 @@ impl<Q, R> Topic<Q, R> {
     /// # Cancel safety
     /// Dropping the future drops the running handlers, whose callers get
     /// [`MessageError::Dropped`](crate::MessageError::Dropped). The callers of waiting requests get
-    /// [`MessageError::NotServed`](crate::MessageError::NotServed), and waiting messages are logged.
+    /// [`MessageError::NotServed`](crate::MessageError::NotServed), and unhandled messages cause
+    /// [`MessagesLost`](crate::ClusterEvent::MessagesLost).
     ///
     /// # Limits
     /// The topic's queue holds `message_queue_size` (256) messages, totalling at most eight times

@@ -1,12 +1,9 @@
 //! A per-replica cache of database rows. A write on one replica evicts the row on all of them.
 
+use quorate::messages::HandlerError;
 use quorate::{Bytes, Closed, Cluster, ClusterEvent, Events, MessageError, Topic, WorkError};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::Notify;
-
-/// The invalidation that evicts all rows. Any other invalidation carries the key of one row.
-const ALL: Bytes = Bytes::from_static(b"all");
 
 /// One replica's cached rows, by key. Clones share the rows.
 #[derive(Clone, Debug)]
@@ -41,25 +38,14 @@ impl<T: Clone> Cache<T> {
 
         let receiver = cache.clone();
         let serve = cache.invalidations.serve(move |message, _| {
-            match parse_key(&message) {
-                Some(key) => receiver.evict(key),
-                None => receiver.evict_all(),
-            }
-            async { Ok(Bytes::new()) }
+            // An error counts as a lost message, which evicts all rows.
+            let result = parse_key(&message).map(|key| receiver.evict(key));
+            async { result.map(|()| Bytes::new()) }
         });
 
         let follower = cache.clone();
         let follow = async move {
-            let must_reset = Notify::new();
-            let keep_up = async {
-                tokio::select! {
-                    biased;
-                    () = follower.follow_events(events, &must_reset) => {}
-                    () = follower.reset_others(&must_reset) => {}
-                }
-            };
-
-            let (result, ()) = tokio::join!(serve, keep_up);
+            let (result, ()) = tokio::join!(serve, follower.follow_events(events));
             result
         };
 
@@ -99,65 +85,33 @@ impl<T: Clone> Cache<T> {
     /// This waits for a quorum, and on a new node until that is ready. The others serve the old row meanwhile,
     /// so await [`Cluster::ready`] before your first write.
     ///
-    /// Don't drop the future early, and don't write after the node has left. Either could leave the stale row
-    /// on other replicas.
+    /// Don't drop the future early, and stop writing before you shut the node down. Otherwise the invalidation
+    /// may never be sent, which leaves the stale row on other replicas.
     ///
     /// # Errors
-    /// [`Closed`] if the node leaves the cluster. The others then evict all rows.
+    /// [`Closed`] if the node leaves the cluster.
     pub async fn invalidate(&self, key: u64) -> Result<(), Closed> {
         self.evict(key);
-        self.broadcast(key.to_string().into()).await
-    }
 
-    /// Retries until each member either gets an invalidation, or is told that it has missed one.
-    async fn broadcast(&self, invalidation: Bytes) -> Result<(), Closed> {
+        let invalidation = key.to_string().into();
         loop {
-            // A member that falls behind is skipped until its backlog is gone. With `cast_all`, whose messages
-            // never time out, it could keep a stale row for much longer.
+            // Unlike a cast, a broadcast expires, so a replica whose handler hangs soon learns of a loss.
             match self.invalidations.broadcast(&invalidation).await {
-                // The answers don't matter, because a member that missed the message gets `MessagesLost`.
+                // The answers don't matter, because a replica that missed the message gets `MessagesLost`.
                 Ok(_) => return Ok(()),
                 Err(MessageError::Closed) => return Err(Closed),
-                // Nothing was sent, so nobody is told: there was no quorum or no room, or the node wasn't ready.
+                // Nothing was sent: there was no quorum or no room, or the node wasn't ready.
                 Err(_) => {}
             }
         }
     }
 
     /// Evicts all rows whenever an invalidation may have been missed.
-    async fn follow_events(&self, mut events: Events, must_reset: &Notify) {
+    async fn follow_events(&self, mut events: Events) {
         while let Some(event) = events.next().await {
-            match event {
-                ClusterEvent::MemberJoined(member) => {
-                    // It may have cached rows that this replica wrote before they met.
-                    let sent = self.invalidations.cast(member.id, &ALL).await;
-                    if sent.is_err() {
-                        must_reset.notify_one();
-                    }
-                }
-                // A former member may have written a row and crashed before sending the invalidation.
-                ClusterEvent::MemberLeft { .. } => self.evict_all(),
-                // A skipped replica gets this when the gap begins, and again after it has ended. The second
-                // report evicts the rows that were cached in between.
-                ClusterEvent::MessagesLost { .. } => self.evict_all(),
-                // The events that were skipped could be any of the above.
-                ClusterEvent::Lagged(_) => {
-                    self.evict_all();
-                    must_reset.notify_one();
-                }
-                _ => {}
+            if let ClusterEvent::MessagesLost { .. } = event {
+                self.evict_all();
             }
-        }
-    }
-
-    /// Evicts all rows on the other replicas after each notification. That can take long, so it must not hold
-    /// up [`follow_events`](Self::follow_events).
-    async fn reset_others(&self, must_reset: &Notify) {
-        loop {
-            must_reset.notified().await;
-
-            // This fails only if the node leaves, which has the same effect.
-            let _ = self.broadcast(ALL).await;
         }
     }
 
@@ -179,9 +133,9 @@ impl<T: Clone> Cache<T> {
     }
 }
 
-/// Returns the key that an invalidation carries, or `None` for [`ALL`].
-fn parse_key(message: &[u8]) -> Option<u64> {
-    str::from_utf8(message).ok()?.parse().ok()
+/// Returns the key that an invalidation carries.
+fn parse_key(message: &[u8]) -> Result<u64, HandlerError> {
+    Ok(str::from_utf8(message)?.parse()?)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Rules for messages and requests. Each one arrives at most once, unchanged and in order. Each gets its
-//! outcomes in time, and an outcome that says "not run" is true.
+//! outcomes in time, and an outcome that says "not run" is true. A process that misses a message is told.
 
+mod loss;
 mod outcome;
 #[cfg(test)]
 mod tests;
@@ -10,15 +11,12 @@ use super::{Interval, describe_id, slot};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use bytes::Bytes;
+use loss::Debt;
 use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Event, Instant, LeaveReason, Message, MessageId, MessageKind,
-    NewMessage, NodeId, ReplyTo, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage,
+    NodeId, ReplyTo, Target,
 };
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Loss-free time after which every datagram lost earlier has been retransmitted and received.
-/// Retransmissions are at most 2 s apart.
-const CLEAR: Duration = Duration::from_millis(4_500);
 
 /// A receiver's reply, or the reason why there is none.
 type DeliveryResult = Result<Bytes, DeliveryError>;
@@ -69,10 +67,7 @@ struct OrderingScope {
 struct Channel {
     /// The last message delivered in each scope.
     newest: BTreeMap<OrderingScope, MessageId>,
-    /// Whether the sender has removed the receiver without a goodbye, and has not listed it again.
-    is_absent: bool,
-    /// The time of the last loss that has not been reported to the receiver yet.
-    unreported_loss: Option<Instant>,
+    debt: Debt,
 }
 
 #[derive(Debug, Default)]
@@ -84,6 +79,8 @@ struct NodeMessages {
     cancelled: Vec<MessageId>,
     /// The members, according to the events so far.
     members: BTreeSet<NodeId>,
+    /// The members that were removed since the node last settled.
+    removed: Vec<NodeIndex>,
     channels: BTreeMap<NodeIndex, Channel>,
     /// The size of the largest value that the node has been given for a subscriber.
     largest_value: usize,
@@ -133,6 +130,7 @@ impl Observer for Messaging {
                     state.end(id);
                 }
 
+                self.check_removed_senders(node)?;
                 if self.overdue_interval.is_due(world.now()) {
                     return self.check_overdue(world);
                 }
@@ -143,25 +141,7 @@ impl Observer for Messaging {
     }
 
     fn finish(&mut self, world: &World) -> Result<(), String> {
-        let now = world.now();
-        let is_calm = self.truth.borrow().disturbed_until(world) < now - CLEAR;
-        let lists = |node: NodeIndex, other: NodeIndex| {
-            let process = world.process(node);
-            let other_id = world.process(other).id;
-            process.is_live() && process.node().is_some_and(|node| node.member(other_id).is_some())
-        };
-
-        for (from, state) in (0..).map(NodeIndex).zip(&self.states) {
-            for (&to, channel) in &state.channels {
-                let is_in_contact = is_calm && lists(from, to) && lists(to, from);
-                check!(
-                    LostMessageIsReported.unless(!is_in_contact),
-                    channel.unreported_loss.is_none_or(|at| at > now - CLEAR),
-                    "{to} receives no report that a message from {from} to it was lost"
-                )?;
-            }
-        }
-        Ok(())
+        self.check_connected_senders(world)
     }
 }
 
@@ -260,22 +240,14 @@ impl Messaging {
             }
             Event::Value { id, .. } => return self.on_received_value(node, *id),
             Event::Finished { id, result, .. } => return self.on_finished(world, node, *id, result),
-            Event::Cluster(ClusterEvent::MessagesLost { from, .. }) => {
-                if let Some(from) = world.find(*from) {
-                    self.state(from).channel(node).unreported_loss = None;
-                }
-            }
+            Event::Cluster(ClusterEvent::MessagesLost { from, .. }) => self.on_report(world, node, *from),
             Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                 self.state(node).members.insert(member.id);
-                if let Some(other) = world.find(member.id) {
-                    self.state(node).channel(other).is_absent = false;
-                }
             }
-            Event::Cluster(ClusterEvent::MemberLeft { member, reason, .. }) => {
-                self.state(node).members.remove(&member.id);
-                if let Some(other) = world.find(member.id) {
-                    self.state(node).channel(other).is_absent = *reason != LeaveReason::Left;
-                }
+            Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => {
+                let state = self.state(node);
+                state.members.remove(&member.id);
+                state.removed.extend(world.find(member.id));
             }
             _ => {}
         }
@@ -310,6 +282,7 @@ impl Messaging {
             unknown()
         )?;
         sent.fates.insert(receiver, MessageFate::Delivered);
+        channels.entry(node).or_default().debt.on_delivered(id);
 
         let NewMessage {
             kind,

@@ -20,6 +20,7 @@ mod links;
 mod lock_rate;
 mod locks;
 mod logs;
+mod losses;
 mod observers;
 mod once;
 mod overload;

@@ -279,7 +279,7 @@ fn paused_process_is_notified_of_lost_messages() {
 
         let from = sim.id(sender);
         let loss_reports = |node: NodeIndex| {
-            let lost = Event::Cluster(ClusterEvent::messages_lost(from, None));
+            let lost = Event::Cluster(ClusterEvent::messages_lost(Some(from), None));
             sim.events(node)
                 .iter()
                 .filter(|(_, event)| *event == lost)

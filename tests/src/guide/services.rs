@@ -47,16 +47,12 @@ async fn pub_sub(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
         Ok(())
     }));
 
-    // After any of these events, this replica may have missed a message.
+    // Whenever this replica may have missed a message, it starts afresh.
     let mut events = cluster.events();
     tokio::spawn(async move {
         while let Some(event) = events.next().await {
-            match event {
-                ClusterEvent::MessagesLost { .. }
-                | ClusterEvent::MemberJoined(_)
-                | ClusterEvent::MemberLeft { .. }
-                | ClusterEvent::Lagged(_) => evict_all(),
-                _ => {}
+            if let ClusterEvent::MessagesLost { .. } = event {
+                evict_all();
             }
         }
     });
@@ -124,20 +120,24 @@ async fn run_until_sigterm(cluster: &Cluster) -> Result<(), WorkError> {
 
 mod codec {
     use quorate::{Config, Locks, MessageError};
+    use serde::Deserialize;
+    use serde_bytes::ByteBuf;
 
     use quorate::messages::HandlerError;
     use quorate::{Bytes, Codec};
     use serde::{Serialize, de::DeserializeOwned};
 
-    struct Postcard;
+    struct Cbor;
 
-    impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+    impl<T: Serialize + DeserializeOwned> Codec<T> for Cbor {
         fn encode(value: &T) -> Result<Bytes, HandlerError> {
-            Ok(postcard::to_allocvec(value)?.into())
+            let mut bytes = Vec::new();
+            ciborium::into_writer(value, &mut bytes)?;
+            Ok(bytes.into())
         }
 
         fn decode(bytes: Bytes) -> Result<T, HandlerError> {
-            Ok(postcard::from_bytes(&bytes)?)
+            Ok(ciborium::from_reader(&bytes[..])?)
         }
     }
 
@@ -145,7 +145,7 @@ mod codec {
     async fn binary_value_is_sent_as_it_is() -> Result<(), HandlerError> {
         let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
 
-        let images = cluster.topic_with::<Postcard, Vec<u8>, usize>("images");
+        let images = cluster.topic_with::<Cbor, ByteBuf, usize>("images");
         let images = images.entities().shards(1);
         tokio::spawn(images.clone().run(async |_, mut inbox| {
             while let Some((image, reply)) = inbox.next().await {
@@ -153,12 +153,90 @@ mod codec {
             }
             Ok(())
         }));
-        assert_eq!(images.request("cat", &vec![200; 300_000]).await?, 300_000);
+
+        // With two bytes for each, it would exceed the message limit.
+        let image = ByteBuf::from(vec![200; 1_000_000]);
+        assert_eq!(images.request("cat", &image).await?, 1_000_000);
 
         // The codec's error reaches a caller that uses another format.
         let raw = cluster.byte_topic("images").entities().shards(1);
         let error = raw.request("cat", &Bytes::from_static(&[9])).await.unwrap_err();
-        assert!(matches!(error.cause, MessageError::BadRequest(text) if text.contains("end of buffer")));
+        assert!(matches!(error.cause, MessageError::BadRequest(text) if text.contains("invalid type")));
         Ok(())
+    }
+
+    /// Decodes a value as another version of the service would. Returns `None` for an error.
+    fn read_as<New: Serialize + DeserializeOwned, Old: Serialize + DeserializeOwned>(
+        value: &Old,
+    ) -> Option<New> {
+        Cbor::decode(Cbor::encode(value).unwrap()).ok()
+    }
+
+    #[test]
+    fn added_or_reordered_fields_give_the_right_value_or_an_error() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Pay {
+            account: u64,
+            cents: u64,
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Reordered {
+            cents: u64,
+            account: u64,
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct WithFee {
+            account: u64,
+            fee: u64,
+            cents: u64,
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct WithOptionalFee {
+            account: u64,
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            fee: Option<u64>,
+            cents: u64,
+        }
+
+        let account = 7;
+        let cents = 100;
+        let pay = Pay { account, cents };
+        assert_eq!(read_as(&pay), Some(Reordered { cents, account }));
+        assert_eq!(read_as(&pay), None::<WithFee>);
+
+        let without_fee = WithOptionalFee {
+            account,
+            fee: None,
+            cents,
+        };
+        assert_eq!(read_as(&pay).as_ref(), Some(&without_fee));
+        assert_eq!(read_as(&without_fee).as_ref(), Some(&pay));
+        assert_eq!(
+            read_as(&WithFee {
+                account,
+                fee: 3,
+                cents
+            }),
+            Some(pay)
+        );
+    }
+
+    #[test]
+    fn added_or_reordered_variants_give_the_right_value_or_an_error() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        enum Old {
+            Deposit(u64),
+            Withdraw(u64),
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        enum New {
+            Close(u64),
+            Deposit(u64),
+            Withdraw(u64),
+        }
+
+        assert_eq!(read_as(&New::Deposit(100)), Some(Old::Deposit(100)));
+        assert_eq!(read_as(&Old::Withdraw(100)), Some(New::Withdraw(100)));
+        assert_eq!(read_as(&New::Close(100)), None::<Old>);
     }
 }

@@ -116,7 +116,7 @@ fn record(id: NodeId, n: u8, state: State) -> Record {
         state,
         role: Role::Observer,
         version: 1,
-        replaced: false,
+        flags: Flags::NONE,
         details: DetailsVersion(1),
         accuser: NodeId::MIN,
         age: 0,

@@ -43,7 +43,7 @@ fn has_loss(net: &Net) -> bool {
     net.has_event(
         1,
         ClusterEvent::MessagesLost {
-            from: id(0),
+            from: Some(id(0)),
             topic: None,
         },
     )
@@ -312,13 +312,14 @@ fn broadcast_fails_when_it_cannot_be_kept_for_any_receiver() {
 }
 
 #[test]
-fn refusal_is_a_loss_only_in_a_broadcast_or_a_cast() {
+fn refusal_is_a_loss_only_in_a_plain_broadcast_or_a_cast() {
     use MessageKind::{Cast, Request};
     for (to, kind, error, is_loss) in [
         (OTHER, Request, DeliveryError::Full, false),
         (OTHER, MessageKind::Message, DeliveryError::Full, false),
         (OTHER, Cast, DeliveryError::Full, true),
-        (Target::Others, Request, DeliveryError::Full, true),
+        (Target::Others, Request, DeliveryError::Full, false),
+        (Target::Others, MessageKind::Message, DeliveryError::Full, true),
         (Target::Others, Cast, DeliveryError::NotServed, false),
     ] {
         let mut net = connected(Config::default());
@@ -339,6 +340,22 @@ fn unread_message_is_reported_lost_when_its_sender_departs() {
     net.run(ms(50));
     net.act(1, |m, cx| m.member_left(cx, id(0), LeaveReason::Left));
     assert!(has_loss(&net));
+}
+
+#[test]
+fn request_is_no_loss_when_it_expires_or_its_sender_departs() {
+    let mut net = connected(Config::default());
+    net.peers[1].consumes = false;
+    net.request(0, 1, 1, named(1), LONG);
+    net.run(ms(50));
+
+    net.filter = Some(Box::new(|_, kind, _| kind != kind::REQUEST));
+    net.request(0, 2, 1, named(2), ms(300));
+    net.run(ms(2000));
+    assert_eq!(net.answers(0), [(2, Err(DeliveryError::Timeout))]);
+
+    net.act(1, |m, cx| m.member_left(cx, id(0), LeaveReason::Left));
+    assert!(!has_loss(&net));
 }
 
 #[test]

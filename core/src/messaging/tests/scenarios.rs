@@ -352,7 +352,7 @@ fn newest_absent_member_replaces_oldest_when_full() {
         net.peers[1]
             .events
             .contains(&Event::Cluster(ClusterEvent::MessagesLost {
-                from: id(0),
+                from: Some(id(0)),
                 topic: None
             }))
     );

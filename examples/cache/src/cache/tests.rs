@@ -33,8 +33,8 @@ async fn replica(cluster: Cluster, env: Env, world: Rc<World>) {
     env.spawn(follow);
     world.caches.borrow_mut().insert(env.host(), cache.clone());
 
-    // A service writes nothing after its node has left.
-    while cache.cluster.stats().await.is_ok() {
+    // A service stops writing before its node leaves.
+    while cache.cluster.status().await.is_ok_and(|status| !status.leaving) {
         let key = env.random() % 8;
         if env.random().is_multiple_of(10) && env.true_time().as_nanos() < CHAOS.as_nanos() as u64 {
             *world.rows.borrow_mut().entry(key).or_default() += 1;
@@ -103,13 +103,8 @@ async fn run_slowly(env: Env, future: impl Future) {
     }
 }
 
-/// Waits for the next report of lost messages, and returns its topic.
-async fn next_loss(events: &mut Events) -> Option<String> {
-    loop {
-        if let ClusterEvent::MessagesLost { topic, .. } = events.next().await.unwrap() {
-            return topic;
-        }
-    }
+async fn next_loss(events: &mut Events) {
+    while !matches!(events.next().await.unwrap(), ClusterEvent::MessagesLost { .. }) {}
 }
 
 #[test]
@@ -134,7 +129,7 @@ fn skipped_replica_evicts_rows_that_it_cached_during_the_gap() {
             let writer = writer.clone();
             env.spawn(async move { writer.invalidate(key).await });
         }
-        assert_eq!(next_loss(&mut events).await, None);
+        next_loss(&mut events).await;
         env.spawn(run_slowly(env.clone(), follow_slow));
 
         // It acts on that report, and caches a row while it works through its backlog.
@@ -147,7 +142,7 @@ fn skipped_replica_evicts_rows_that_it_cached_during_the_gap() {
         assert_eq!(prompt.get(KEY, ready("new")).await, "new");
         assert_eq!(slow.get(KEY, ready("new")).await, "old", "it was not skipped");
 
-        assert_eq!(next_loss(&mut events).await.as_deref(), Some("invalidations"));
+        next_loss(&mut events).await;
         env.sleep(2 * DELAY).await;
         assert_eq!(slow.get(KEY, ready("new")).await, "new");
     });

@@ -26,8 +26,9 @@ impl Sent {
     /// Returns whether the receiver must be told that it may have missed this message.
     fn is_lost(&self, error: &DeliveryError) -> bool {
         match error {
+            _ if self.message.kind.is_request() => false,
             DeliveryError::Full | DeliveryError::Unreachable | DeliveryError::TooLarge => self.has_departed,
-            DeliveryError::Timeout | DeliveryError::Disconnected => !self.message.kind.is_request(),
+            DeliveryError::Timeout | DeliveryError::Disconnected => true,
             _ => false,
         }
     }
@@ -68,7 +69,6 @@ impl Messaging {
             sent,
             deadlines,
             members,
-            channels,
             ..
         } = slot(&mut self.states, node.0);
         let sent = unfinished_message(sent, node, id)?;
@@ -87,11 +87,9 @@ impl Messaging {
                 receivers.push(world.process(node).id);
             }
             sent.receivers = Some(receivers);
-
-            for channel in channels.values_mut().filter(|channel| channel.is_absent) {
-                channel.unreported_loss = Some(world.now());
-            }
         }
+
+        self.record_debts(world, node, id);
         Ok(())
     }
 
@@ -132,7 +130,7 @@ impl Messaging {
             && let Some(peer) = world.find(from)
             && sent.is_lost(error)
         {
-            channels.entry(peer).or_default().unreported_loss = Some(world.now());
+            channels.entry(peer).or_default().debt.on_lost(world.now());
         }
 
         // A refusal that the receiver did not give itself means that the message has not arrived and never

@@ -1,9 +1,10 @@
-use crate::checkers::testing::{A, B, C, CheckerSet, cluster, expect_violation, secs};
+use crate::checkers::testing::{A, B, C, CheckerSet, cluster, expect_violation, member, secs};
 use crate::observe::{Command, SimEvent};
 use crate::sim::Sim;
 use bytes::Bytes;
 use quorate_core::{
-    DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, LeaveReason, Message, MessageId, MessageKind,
+    NewMessage, Target,
 };
 
 fn expect_for_event(sim: &mut Sim, event: &Event, expected: &str) {
@@ -71,6 +72,51 @@ fn not_run_is_reported_when_request_arrives_before_or_after() {
     checkers.observe(&sim, &SimEvent::Event { node: A, event });
     checkers.expect_violation(&sim, &arrival(&messages[0]), "messaging", "was withdrawn");
     expect_for_event(&mut sim, event, "although the receiver has it");
+}
+
+/// Returns checkers that have seen B cast a message, which has not arrived anywhere.
+fn with_missing_cast(sim: &mut Sim, to: Target) -> CheckerSet {
+    let mut checkers = CheckerSet::new(sim);
+    let id = sim.with(B, |cx| cx.request(to, "", None)).expect("an id");
+    let command = &Command::Send {
+        to,
+        message: NewMessage::new(MessageKind::Cast, "topic", ""),
+        result: Ok(id),
+    };
+    checkers.observe(sim, &SimEvent::Command { node: B, command });
+    let event = &Event::Departed(id);
+    checkers.observe(sim, &SimEvent::Event { node: B, event });
+    checkers
+}
+
+#[test]
+fn missing_cast_is_reported_when_its_sender_is_removed_without_a_loss() {
+    let mut sim = cluster();
+    let departure = ClusterEvent::member_left(member(&sim), LeaveReason::Left);
+
+    for to in [Target::Node(sim.id(A)), Target::Others] {
+        for (reported, is_covered) in [(Some(B), true), (None, true), (Some(C), false)] {
+            let mut checkers = with_missing_cast(&mut sim, to);
+            let checker = checkers.checker("messaging");
+            let loss = ClusterEvent::messages_lost(reported.map(|node| sim.id(node)), None);
+            for event in &[departure.clone(), loss].map(Event::Cluster) {
+                let result = checker.observe(sim.world(), &SimEvent::Event { node: A, event });
+                assert_eq!(result, Ok(()));
+            }
+
+            let result = checker.observe(sim.world(), &SimEvent::Settled { node: A });
+            assert_eq!(result.is_ok(), is_covered, "{to:?} {reported:?} {result:?}");
+        }
+    }
+}
+
+#[test]
+fn broadcast_is_reported_when_it_silently_leaves_out_a_running_process() {
+    // These checkers have seen no joins, so the broadcast has no receivers.
+    let mut sim = cluster();
+    let mut checkers = with_missing_cast(&mut sim, Target::Others);
+    sim.run_for(secs(10));
+    checkers.expect_violation_at_end(&sim, "messaging", "receives no report");
 }
 
 #[test]

@@ -28,7 +28,7 @@ const STALLED: &str = "its handler is not taking messages";
 /// A [`ClusterEvent::MessagesLost`].
 #[derive(Clone, Debug, PartialEq)]
 struct Report {
-    from: NodeId,
+    from: Option<NodeId>,
     topic: Option<String>,
     /// The number of messages that had been handled by then.
     after: usize,
@@ -89,6 +89,21 @@ impl Listener {
 
     fn reports(&self) -> Vec<Report> {
         self.reports.borrow().clone()
+    }
+
+    /// Checks that losses were reported while the handler hung, and again after all its messages were handled.
+    #[track_caller]
+    fn assert_told_before_and_after(&self, sender: &Cluster) {
+        let reports = self.reports();
+        assert!(reports.iter().all(|report| report.from == Some(sender.id())));
+        assert_eq!(reports.first().map(|report| report.after), Some(0));
+
+        let last = Report {
+            from: Some(sender.id()),
+            topic: Some("chat".into()),
+            after: self.count(),
+        };
+        assert_eq!(reports.last(), Some(&last));
     }
 
     /// Checks that exactly these messages were handled, in this order, and that no loss was reported.
@@ -153,12 +168,7 @@ async fn skip_hung_receiver(log: &Log, count: usize, hog: usize) {
     assert_eq!(stalled.fields["topic"], "chat");
     assert_eq!(stalled.number("stalled_ms") / 1000, 10);
 
-    let first_report = Report {
-        from: sender.id(),
-        topic: None,
-        after: 0,
-    };
-    assert_eq!(hung.reports(), std::slice::from_ref(&first_report));
+    assert_ne!(hung.reports(), []);
 
     // A call that collects answers does not wait for the skipped receiver.
     let asked_at = replicas.env.now();
@@ -172,17 +182,12 @@ async fn skip_hung_receiver(log: &Log, count: usize, hog: usize) {
         assert_eq!(answer.result.err(), expected);
     }
 
-    // The second report has to follow all messages from before the gap.
+    // The last report has to follow all messages from before the gap.
     hung.database.recover();
     replicas.env.sleep(secs(6)).await;
     let kept = hung.count() as u64;
     assert!((ROOM / 2..=ROOM).contains(&kept), "{kept}");
-    let second_report = Report {
-        from: sender.id(),
-        topic: Some("chat".into()),
-        after: hung.count(),
-    };
-    assert_eq!(hung.reports(), [first_report, second_report]);
+    hung.assert_told_before_and_after(sender);
 
     let ended = only_line(log, SKIPPING_ENDED);
     assert_eq!(ended.fields["member"], hog_id.to_string());
@@ -227,17 +232,8 @@ fn broadcast_that_times_out_is_reported_again_after_the_older_messages() {
         hung.database.recover();
         replicas.env.sleep(secs(6)).await;
 
-        let at_once = Report {
-            from: sender.id(),
-            topic: None,
-            after: 0,
-        };
-        let again = Report {
-            from: sender.id(),
-            topic: Some("chat".into()),
-            after: queued,
-        };
-        assert_eq!(hung.reports(), [at_once, again]);
+        assert_eq!(hung.count(), queued);
+        hung.assert_told_before_and_after(sender);
     });
 }
 
@@ -263,13 +259,8 @@ fn second_report_waits_for_the_messages_in_the_senders_buffer() {
         hung.database.recover();
         replicas.env.sleep(secs(10)).await;
 
-        let last = Report {
-            from: sender.id(),
-            topic: Some("chat".into()),
-            after: casts as usize,
-        };
-        assert_eq!(hung.count(), last.after);
-        assert_eq!(hung.reports().last(), Some(&last));
+        assert_eq!(hung.count(), casts as usize);
+        hung.assert_told_before_and_after(sender);
     });
 }
 
@@ -300,7 +291,10 @@ fn gap_is_reported_although_one_older_handler_never_returns() {
 
         let mut events = replicas[1].events();
         database.recover();
-        let loss = Some(ClusterEvent::messages_lost(sender.id(), None));
+        let loss = Some(ClusterEvent::messages_lost(
+            Some(sender.id()),
+            Some("chat".into()),
+        ));
         let mut next_loss = async || while events.next().await != loss {};
         assert!(replicas.env.timeout(secs(12), next_loss()).await.is_some());
         assert!(replicas.env.timeout(secs(30), next_loss()).await.is_none());
@@ -323,7 +317,7 @@ fn hung_receiver_is_skipped_for_a_replica_that_joins_later() {
 
         assert_all_sent(&cast_each(sender, 0..20, ms(100)).await);
         replicas.env.sleep(secs(1)).await;
-        listener.assert_got(0..20);
+        assert_eq!(*listener.handled.borrow(), Vec::from_iter(0..20));
     });
 }
 
@@ -346,7 +340,7 @@ fn hung_receiver_is_skipped_by_calls_that_expire() {
         let replicas = start(3).await;
         let healthy = [0, 1].map(|number| Listener::prompt(&replicas[number]));
         let hog_id = replicas[2].id();
-        Listener::hung(&replicas[2]);
+        let hung = Listener::hung(&replicas[2]);
 
         let topic = chat(&replicas[0]);
         let ask = move |number| {
@@ -366,6 +360,7 @@ fn hung_receiver_is_skipped_by_calls_that_expire() {
         for listener in healthy {
             listener.assert_got(0..u64::from(CALLS));
         }
+        assert_eq!(hung.reports(), [], "requests are no losses");
         assert_eq!(
             first_line(log, SKIPPING_BEGAN).fields["member"],
             hog_id.to_string()
@@ -422,7 +417,9 @@ fn skipping_ends_when_the_receiver_crashes() {
         assert_all_sent(&cast_each(&replicas[0], 300..400, ms(100)).await);
         replicas.env.sleep(secs(1)).await;
 
-        healthy.assert_got(0..400);
+        assert_eq!(*healthy.handled.borrow(), Vec::from_iter(0..400));
+        let senders = Vec::from_iter(healthy.reports().into_iter().map(|report| report.from));
+        assert_eq!(senders, [Some(replicas[2].id())], "only the crash is a loss");
         assert_eq!(replicas.stats(0).await.receivers_skipped, 0);
         let ended = only_line(log, SKIPPING_ENDED);
         assert_eq!(ended.fields["member"], replicas[2].id().to_string());
@@ -451,13 +448,16 @@ fn slow_receiver_is_skipped() {
         let gaps = Vec::from_iter((1..=handled.len()).filter(|&count| next(count) != handled[count - 1] + 1));
         assert!((2..=4).contains(&gaps.len()), "{gaps:?}");
 
-        // Each gap is reported twice, and the second report follows the messages before the gap.
+        // A report with the topic follows the messages before each gap. It can also wait for later ones, as far
+        // as they fit into the queue.
         let reports = slow.reports();
-        assert_eq!(reports.len(), 2 * gaps.len(), "{gaps:?} {reports:?}");
         let ends = Vec::from_iter(reports.iter().filter(|report| report.topic.is_some()));
-        assert_eq!(ends.len(), gaps.len());
+        assert_eq!(ends.len(), gaps.len(), "{gaps:?} {reports:?}");
         for (end, &gap) in ends.iter().zip(&gaps) {
-            assert!((gap..gap + 5).contains(&end.after), "{gaps:?} {reports:?}");
+            assert!(
+                (gap..gap + ROOM as usize).contains(&end.after),
+                "{gaps:?} {reports:?}"
+            );
         }
 
         let began = first_line(log, SKIPPING_BEGAN);

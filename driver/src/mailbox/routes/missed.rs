@@ -1,0 +1,106 @@
+//! Tracks the plain messages that have reached this node, but that no handler has handled.
+//!
+//! Their senders have nothing to report, because they did deliver them.
+
+use crate::mailbox::Mailboxes;
+use crate::shared::event_queue::Loss;
+use crate::shared::slot::lock;
+use bytes::Bytes;
+use quorate_core::{Instant, NodeId};
+use std::collections::BTreeSet;
+
+/// Maximum number of unserved topics that are remembered by name.
+const MAX_UNSERVED: usize = 256;
+
+#[derive(Debug, Default)]
+pub(in crate::mailbox) struct Missed {
+    /// The losses that the driver has not taken yet.
+    loss: Option<Loss>,
+    /// The topics that have had a message while they were not served. That only matters if they are served later.
+    unserved: BTreeSet<Bytes>,
+    /// Whether there were more such topics than `unserved` has room for.
+    has_overflowed: bool,
+    has_served: bool,
+}
+
+impl Missed {
+    /// Records a message that its topic's handler did not get, or failed to handle.
+    pub(in crate::mailbox) fn on_unhandled(&mut self, topic: &[u8], from: NodeId) {
+        self.record(topic, Some(from));
+    }
+
+    /// Records a message that was refused because its topic is not served.
+    pub(in crate::mailbox) fn on_unserved(&mut self, topic: &[u8]) {
+        if self.unserved.contains(topic) {
+            return;
+        }
+
+        if self.unserved.len() < MAX_UNSERVED {
+            // Copy the name, because a slice would keep the whole message alive.
+            self.unserved.insert(Bytes::copy_from_slice(topic));
+        } else {
+            self.has_overflowed = true;
+        }
+    }
+
+    /// Records that a topic is served from now on.
+    pub(super) fn on_served(&mut self, topic: &[u8]) {
+        self.has_served = true;
+
+        let has_missed = self.unserved.remove(topic);
+        if has_missed || self.has_overflowed {
+            self.record(topic, None);
+        }
+    }
+
+    fn record(&mut self, topic: &[u8], from: Option<NodeId>) {
+        let topic = Some(String::from_utf8_lossy(topic).into_owned());
+        Loss { from, topic }.merge_into(&mut self.loss);
+    }
+}
+
+/// What the driver needs in order to report losses.
+impl Mailboxes {
+    /// Removes and returns the losses since the last call, merged into one.
+    pub(crate) fn take_loss(&self) -> Option<Loss> {
+        lock(&self.routes).ledger.missed().loss.take()
+    }
+
+    /// Returns whether this node has ever served a topic.
+    pub(crate) fn has_served(&self) -> bool {
+        lock(&self.routes).ledger.missed().has_served
+    }
+
+    /// Returns the names of the topics that have a mailbox.
+    pub(crate) fn topics(&self) -> Vec<String> {
+        let routes = lock(&self.routes);
+        let names = routes.topics.keys();
+        names
+            .map(|name| String::from_utf8_lossy(name).into_owned())
+            .collect()
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.shared.now()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_topic_counts_as_missed_once_too_many_were_unserved() {
+        let mut missed = Missed::default();
+        for number in 0..MAX_UNSERVED {
+            missed.on_unserved(number.to_string().as_bytes());
+        }
+        missed.on_served(b"quiet");
+        assert_eq!(missed.loss, None);
+
+        missed.on_unserved(b"one too many");
+        assert_eq!(missed.unserved.len(), MAX_UNSERVED);
+        missed.on_served(b"one too many");
+        assert_eq!(missed.loss.unwrap().topic.as_deref(), Some("one too many"));
+    }
+}
