@@ -66,7 +66,8 @@ spec:
     spec:
       serviceAccountName: worker
       # The application and the agent share this time, and the agent gets SIGTERM only after the application has
-      # exited. It can need 50 s for its locks and its handover, so raise this if the application takes over 30 s.
+      # exited. It can need 46.5 s: 5 s to drain, 30 s for its locks, and 11.5 s to leave the cluster. So raise
+      # this if the application takes over 30 s.
       terminationGracePeriodSeconds: 80
       # Spread over hosts. A spread constraint would not do: the scheduler skips all of them on nodes without a zone.
       affinity:

@@ -94,7 +94,7 @@ spec:
         app: rooms
     spec:
       automountServiceAccountToken: false
-      # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 12 s to leave the cluster.
+      # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 11.5 s to leave the cluster.
       terminationGracePeriodSeconds: 50
       # Spread over hosts. A spread constraint would not do: the scheduler skips all of them on nodes without a zone.
       affinity:

@@ -154,6 +154,7 @@ impl Election {
                 Ok((tracked_work, leadership)) => (tracked_work, leadership?),
             };
 
+            leadership.stop_at_shutdown();
             let output = leadership.run(pin!(work(leadership.lease()))).await;
             match output {
                 Some(Ok(())) => {}
@@ -165,7 +166,7 @@ impl Election {
             // The work has ended whether or not the release succeeds. A shutdown waits for `tracked_work`, so
             // drop that only after the release.
             let has_returned_early = !leadership.should_finish();
-            leadership.step_down_after_work().await;
+            let _ = leadership.step_down().await;
             drop(tracked_work);
 
             if has_returned_early {
@@ -308,8 +309,8 @@ impl Leadership {
     /// Ends the leadership, and waits for the cluster to confirm it.
     ///
     /// The leader's [inboxes](Topic::inbox) close immediately. Apart from that, this works like
-    /// [`LockGuard::release`]. In particular, **it does not wait for the leader's
-    /// [leases](Lease#threads-and-tasks)**.
+    /// [`LockGuard::release`]. In particular, if [leases](Lease#threads-and-tasks) remain, the call returns
+    /// immediately, and the next leader waits for them.
     ///
     /// # Errors
     /// - [`LockError::Lost`] if the leadership had already been lost.
@@ -322,14 +323,6 @@ impl Leadership {
         drop(self.endpoint);
         drop(self.candidacy);
         self.guard.release().await
-    }
-
-    /// Steps down after the leader's work has returned, or leaves that to a lease that has outlived the work.
-    async fn step_down_after_work(self) {
-        self.recall();
-        if !self.awaits_loans() {
-            let _ = self.step_down().await;
-        }
     }
 }
 

@@ -106,13 +106,12 @@ impl<Q, R> Topic<Q, R> {
 ///   never be polled again.
 /// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
 ///   [make room](Self::max_instances), when its shard moves, and at
-///   [`shutdown_within`](crate::Cluster::shutdown_within). The instance then has
+///   [`shutdown`](crate::Cluster::shutdown). The instance then has
 ///   [time to save](Self::finish_within), during which its lease is still renewed.
 /// - **A planned move loses no requests.** Those that the old instance has not taken go to the next one. A
 ///   request never runs twice.
 /// - **An unplanned end is logged and counted.** The function is dropped if its lock is lost, if it is
-///   [stuck](Self::stuck_after), if it runs out of time to save, and at
-///   [`shutdown`](crate::Cluster::shutdown).
+///   [stuck](Self::stuck_after), or if it runs out of time to save.
 /// - **An error or a panic ends only that instance**, even a panic in a destructor. The requests that it has
 ///   taken but not answered fail with [`MessageError::Dropped`], and the others go to a new instance. If it
 ///   never took a request, the waiting requests fail with [`MessageError::StartFailed`]. Returning an error
@@ -183,7 +182,9 @@ impl<Q, R> Entities<Q, R> {
     }
 
     /// Sets how long an instance may keep running after its inbox has ended, before its function is dropped.
-    /// The default is 10 s. The limit of [`shutdown_within`](crate::Cluster::shutdown_within) also applies.
+    /// The default is 10 s. A shutdown also limits all saves together: to 10 s with
+    /// [`shutdown`](crate::Cluster::shutdown), or to the limit of
+    /// [`shutdown_within`](crate::Cluster::shutdown_within).
     ///
     /// Because all saves share the application's database connections, a replica ends the instances of only
     /// four shards at a time, and idle instances 64 at a time. The other shards keep serving until their

@@ -79,6 +79,15 @@ pub enum Command {
         /// The result of the call.
         result: Result<(), LockError>,
     },
+    /// See [`Node::record_run`](quorate_core::Node::record_run).
+    RecordRun {
+        /// The lock.
+        id: LockId,
+        /// The run.
+        run: FinishedRun,
+        /// The result of the call.
+        result: Result<(), LockError>,
+    },
     /// See [`Node::set_lock_ttl`](quorate_core::Node::set_lock_ttl).
     SetLockTtl {
         /// The lock.
@@ -310,6 +319,13 @@ impl Node {
         let result = self.node.finish_run(now, id, run);
         let run = run.clone();
         self.record_command(Command::FinishRun { id, run, result });
+        result
+    }
+
+    pub fn record_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
+        let result = self.node.record_run(now, id, run);
+        let run = run.clone();
+        self.record_command(Command::RecordRun { id, run, result });
         result
     }
 

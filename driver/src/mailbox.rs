@@ -169,6 +169,7 @@ impl Mailboxes {
         let reader = self.with_routes_and_wake(|routes| {
             routes.open_inbox(self.shared.now(), lease, topic, || Work::new(&self.shared))
         })?;
+        lease.on_inbox();
         Some(self.mailbox(reader))
     }
 

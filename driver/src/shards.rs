@@ -311,7 +311,8 @@ impl<S> Shards<S> {
     /// The work learns of the move from [`Lease::should_finish`]. By default, it is dropped immediately, or
     /// after 10 s if it has opened an [inbox](Topic::inbox).
     ///
-    /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
+    /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead. [`Cluster::shutdown`]
+    /// waits up to 10 s for work that has an inbox, or a limit above zero.
     pub fn finish_within(mut self, limit: Duration) -> Self {
         self.set.finish_within = Some(limit);
         self

@@ -185,6 +185,16 @@ impl Shared {
     /// Asks the node to leave once its work has finished, or at `limit` at the latest.
     pub(crate) fn leave_by(&self, limit: Instant) {
         self.works.finish_by(limit);
+        self.announce_shutdown();
+    }
+
+    /// Asks the node to leave once its entities and shards have saved their state.
+    pub(crate) fn leave_after_saves(&self) {
+        self.works.finish_saves(self.now());
+        self.announce_shutdown();
+    }
+
+    fn announce_shutdown(&self) {
         self.began_leaving.notify(usize::MAX);
         self.doorbell.ring();
     }

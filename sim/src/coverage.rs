@@ -430,6 +430,7 @@ impl Coverage {
             | Command::ReadRun { .. }
             | Command::ListRuns { .. }
             | Command::FinishRun { .. }
+            | Command::RecordRun { .. }
             | Command::StopRenewing { .. }
             | Command::SetLockTtl { .. }
             | Command::ListLocks { .. }

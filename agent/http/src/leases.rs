@@ -131,7 +131,7 @@ impl Leases {
         terms: Terms,
         api: &Api,
     ) -> Result<Response<Body>, Problem> {
-        let lease = guard.lease();
+        let lease = guard.uncounted_lease();
         let secret = new_secret()?;
         let clock = terms.clock;
         let offer = Arc::new(Offer {
@@ -368,6 +368,7 @@ fn last_response(lines: impl Stream<Item = Bytes> + Send + 'static) -> Response<
 /// that. Otherwise it stays held until its lease expires.
 struct Connection {
     leases: Arc<Leases>,
+    /// Uncounted, because the client's release ends its work, even if it keeps the connection open.
     lease: Lease,
     offer: Arc<Offer>,
     on_close: OnClose,
@@ -378,7 +379,7 @@ impl Connection {
         held.connections += 1;
         Self {
             leases: Arc::clone(leases),
-            lease: held.guard.lease(),
+            lease: held.guard.uncounted_lease(),
             offer: Arc::clone(&held.offer),
             on_close,
         }

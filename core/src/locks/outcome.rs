@@ -149,6 +149,13 @@ pub enum LockEvent {
         /// The job's record and the cluster time.
         state: RunState,
     },
+    /// Result of [`Node::record_run`](crate::Node::record_run): the group has committed the record.
+    #[non_exhaustive]
+    #[doc(hidden)]
+    RunRecorded {
+        /// The lock's id.
+        id: LockId,
+    },
     /// Result of [`Node::list_runs`](crate::Node::list_runs).
     #[non_exhaustive]
     #[doc(hidden)]

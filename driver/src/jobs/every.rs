@@ -117,6 +117,7 @@ impl Job<Schedule> {
         let cluster = &self.cluster;
         let (_work, locked) = Work::begin(&cluster.handle.shared, self.acquire(cluster.instant())).await?;
         let (guard, state) = locked?;
+        guard.stop_at_shutdown();
         let key = guard.lock_key().clone();
 
         // The pause starts now, so the time that an attempt takes counts towards it.

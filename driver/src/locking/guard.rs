@@ -63,10 +63,18 @@ impl LockGuard {
 
     /// Returns a [`Lease`] for another task or thread that works under the lock.
     ///
-    /// Dropping the guard ends the lease and stops the renewals, so keep the guard until that work is done.
-    /// If you drop it sooner, the next holder waits until the lease is dropped or expires.
+    /// Dropping or releasing the guard ends the lease and stops the renewals, so keep the guard until that
+    /// work is done. Otherwise, the next holder waits until the lease is dropped or expires.
     pub fn lease(&self) -> Lease {
         self.hold.lease.lend()
+    }
+
+    /// Returns a [`Lease`] that follows the lock's state, but that the next holder does not wait for.
+    ///
+    /// Use this to report on a lock that you hold on behalf of another process. Its clones are ordinary leases.
+    #[doc(hidden)]
+    pub fn uncounted_lease(&self) -> Lease {
+        self.hold.lease.view()
     }
 
     /// Keeps `guard.clone()` from compiling. It would clone the [`Lease`], which ends with the guard.
@@ -193,8 +201,7 @@ impl LockGuard {
     }
 
     /// Ends the leases of work that has returned, and waits up to [`RECALL_WAIT`] for them to be dropped.
-    /// Returns `false` if one remains, so that the caller has to drop the guard instead of releasing the
-    /// lock. Cancel safe.
+    /// Returns `false` if one remains. Cancel safe.
     pub(crate) async fn recall_leases(&self) -> bool {
         self.recall();
         if !self.awaits_loans() {
@@ -215,10 +222,7 @@ impl LockGuard {
     /// Releases the lock of work that has returned, once its leases are dropped. Fails if another holder may
     /// have had the lock. An unconfirmed or postponed release does not invalidate the work.
     pub(super) async fn release_after_work(self) -> Result<(), LostReason> {
-        let is_unused = self.recall_leases().await;
-        if !is_unused {
-            return self.hold.check_exclusive();
-        }
+        self.recall_leases().await;
 
         match self.release().await {
             Err(LockError::Lost(reason)) => Err(reason),
@@ -226,8 +230,8 @@ impl LockGuard {
         }
     }
 
-    /// Records an attempt (or removes the record, given `None`), and then releases the lock. Returns whether
-    /// the group committed the record before the lease ended.
+    /// Records an attempt (or removes the record, given `None`), and then releases the lock, or leaves that to
+    /// its last lease. Returns whether the group committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
     pub(crate) async fn write_run(self, attempt: Option<Attempt>) -> bool {
@@ -239,8 +243,8 @@ impl LockGuard {
     /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the
     /// lock.
     ///
-    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks)**, so wait for your threads
-    /// first.
+    /// If [leases](Lease#threads-and-tasks) remain, they end, and the outcome is recorded without waiting for
+    /// them. Only the release waits, as after [`release`](Self::release).
     ///
     /// # Errors
     /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
@@ -281,12 +285,13 @@ impl LockGuard {
 
     /// Releases the lock, and waits for the cluster to confirm the release.
     ///
-    /// After `Ok`, this guard no longer blocks any request on any node, so you can tell another replica to
-    /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee, just drop
-    /// the guard, which does not wait.
+    /// **A lock is free once its guard and all its [leases](Lease#threads-and-tasks) are gone.** If leases
+    /// remain, this ends them and returns `Ok` immediately. As after a drop, the next holder then waits until
+    /// the last of them is dropped or expires.
     ///
-    /// **This does not wait for the lock's [leases](Lease#threads-and-tasks).** If a thread may still be
-    /// working under the lock, drop the guard instead.
+    /// Otherwise, `Ok` means that this guard no longer blocks any request on any node, so you can tell another
+    /// replica to [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee,
+    /// just drop the guard, which does not wait.
     ///
     /// # Errors
     /// - [`LockError::Lost`], immediately, if another holder may already have had the lock. Log this error,
@@ -305,6 +310,11 @@ impl LockGuard {
             run.discard();
         }
         self.hold.begin_release().map_err(LockError::Lost)?;
+
+        // SAFETY (last lease): dropping the guard leaves the release to the last lease.
+        if self.awaits_loans() {
+            return Ok(());
+        }
 
         let is_confirmed = self.hand_to_driver(LockCommand::Release).await;
         if !is_confirmed {

@@ -2,6 +2,7 @@
 
 mod loans;
 mod resume;
+mod shutdown;
 
 use super::runs::OpenRun;
 use crate::error::LockError;
@@ -12,8 +13,10 @@ use crate::sync::{AtomicU64, Event, EventListener, Mutex, MutexGuard, Ordering};
 use loans::Loans;
 pub(crate) use loans::{Borrower, RECALL_WAIT};
 use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
+use shutdown::AtShutdown;
 use std::fmt;
 use std::future::poll_fn;
+use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -25,7 +28,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// The right to work under a lock. Use it to check that the lock is still held, before and during the work
 /// that it protects.
 ///
-/// **A lock is released when its last lease is dropped**, so move a clone into each
+/// **A lock is free once its guard and all its leases are gone**, so move a clone into each
 /// [thread or task](#threads-and-tasks) that works under the lock. A lease does not keep the node running.
 ///
 /// All methods are cheap, because they only read this process's clock. They are correct even if the driver
@@ -57,21 +60,17 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// # }
 /// ```
 ///
-/// When the work returns, panics or is dropped, or when the guard is dropped, all leases end immediately:
-/// [`check`](Lease::check) fails, and [`should_finish`](Lease::should_finish) is true. The release then waits
-/// for the leases that still exist:
+/// When the work returns, panics or is dropped, or when the guard is dropped or released, all leases end
+/// immediately: [`check`](Lease::check) fails, and [`should_finish`](Lease::should_finish) is true. The next
+/// holder then waits for the leases that still exist:
 ///
 /// | lock of | renewed meanwhile | the wait ends at the latest |
 /// |---|---|---|
 /// | [`run`](crate::LockBuilder::run), a [job](crate::Job) | yes | when the lease expires after a revocation, a loss or a shutdown |
-/// | a leader, a shard, an entity's shard, a dropped guard | no | when the lease expires |
+/// | a leader, a shard, an entity's shard, a guard | no | when the lease expires |
 ///
 /// A warning is logged after 1 s, and then every minute. If the lease expires first, the next holder can
 /// overlap with the thread. That is logged too, and reported as [`LockLost`](crate::ClusterEvent::LockLost).
-///
-/// [`release`](crate::LockGuard::release), [`finish_run`](crate::LockGuard::finish_run) and
-/// [`step_down`](crate::Leadership::step_down) never wait for leases. A lease that outlives them by more than
-/// 1 s is logged when it is dropped.
 ///
 /// **An entity's lease belongs to its shard.** It does not end with the instance, and does not hold back the
 /// key's next instance on the same replica. That overlap is logged, but only a
@@ -138,6 +137,7 @@ struct State {
     /// The total length of all suspensions up to `resumed_at`.
     suspended_for: Duration,
     loans: Loans,
+    at_shutdown: AtShutdown,
 }
 
 impl State {
@@ -651,8 +651,10 @@ impl Lease {
         };
 
         let work = state.loans.work.take();
+        let at_shutdown = mem::take(&mut state.at_shutdown);
         self.free(state, end_reason);
         drop(work);
+        drop(at_shutdown);
 
         match end_reason {
             NotHeld::Lost(reason) => Some(reason),
@@ -685,6 +687,15 @@ impl Hold {
         Self { lease }
     }
 
+    pub(crate) fn id(&self) -> LockId {
+        self.lease.id()
+    }
+
+    /// Returns whether the leases have ended, but the application still has one of them.
+    pub(crate) fn awaits_loans(&self) -> bool {
+        self.lease.awaits_loans()
+    }
+
     /// Ends the local lease on behalf of the driver, which then releases the lock. Returns the lock's id.
     pub(crate) fn end(&self) -> LockId {
         self.lease.release_locally();
@@ -692,7 +703,7 @@ impl Hold {
     }
 
     /// Fails if another holder may have had the lock.
-    pub(super) fn check_exclusive(&self) -> Result<(), LostReason> {
+    fn check_exclusive(&self) -> Result<(), LostReason> {
         let lease = &self.lease;
         let has_time_left = !lease.remaining().is_zero();
         match lease.held() {
@@ -704,21 +715,23 @@ impl Hold {
         }
     }
 
-    /// Ends the local lease ahead of a release that waits for no loan. Fails if another holder may have had
-    /// the lock.
+    /// Ends all leases ahead of an explicit release. Fails if another holder may have had the lock.
     ///
     /// The node keeps the lock until this value reaches the driver or is dropped.
     pub(super) fn begin_release(&self) -> Result<(), LostReason> {
         let lease = &self.lease;
-        lock(&lease.inner.state).loans.waive(lease.inner.shared.now());
-        self.check_exclusive()?;
+        let exclusive = self.check_exclusive();
 
         // Leave `state.free` unset, so that dropping this value still releases the lock in the node.
-        let state = lock(&lease.inner.state);
+        let mut state = lock(&lease.inner.state);
+        lease.begin_recall(&mut state);
+        if !state.awaits_loans() {
+            lease.inner.free_at.store(0, Ordering::Release);
+        }
+
         let end_reason = state.reason_after_release();
-        lease.inner.free_at.store(0, Ordering::Release);
         lease.finish(state, end_reason);
-        Ok(())
+        exclusive
     }
 }
 

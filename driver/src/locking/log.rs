@@ -115,22 +115,6 @@ pub(crate) fn lock_outlived(shared: &Shared, node: NodeId, lease: &Lease) {
     );
 }
 
-pub(super) fn release_outlived(shared: &Shared, lease: &Lease, late: Duration) {
-    let key = lease.key();
-    let token = lease.token();
-    let late_ms = ms(late);
-    warn_limited!(
-        shared,
-        LOCKS,
-        "",
-        "a `Lease` was kept after an explicit release, so its work may have overlapped with the next holder; \
-         drop the guard instead to wait for its leases",
-        key,
-        token,
-        late_ms
-    );
-}
-
 pub(crate) fn lock_left_to_expire(shared: &Shared, node: NodeId, lease: &Lease) {
     let key = lease.key();
     let token = lease.token();

@@ -354,6 +354,12 @@ impl Running {
         let mut report = Report::begin(self, set, name, guard.token());
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.view());
 
+        if set.finish_within.is_some_and(|limit| !limit.is_zero()) {
+            guard.save_at_shutdown();
+        } else {
+            guard.stop_at_shutdown_unless_inbox();
+        }
+
         // Once the shard is given up, ask the work to finish, and allow it some time for that.
         let overdue = async {
             self.stop_requested(name).await;

@@ -44,8 +44,8 @@ pub(crate) enum LockCommand {
     Release(Hold, Writer<bool>),
     ReadRun(LockId, Writer<Result<RunState, LockError>>),
     ListRuns(Option<LockKey>, Writer<Result<RunPage, LockError>>),
-    /// Records a run and releases its lock. The answer is whether the run was recorded before the lease
-    /// ended.
+    /// Records a run and releases its lock, or leaves that to its last lease. The answer is whether the run
+    /// was recorded before the lease ended.
     FinishRun(Hold, FinishedRun, Writer<bool>),
     SetTtl(LockId, Duration, Writer<Result<(), LockError>>),
     List(ListQuery, Writer<Result<LockPage, LockError>>),

@@ -11,6 +11,9 @@ use std::sync::Arc;
 /// The delay before a leader's or shard's work is restarted after it has returned on its own.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long [`Cluster::shutdown`](crate::Cluster::shutdown) waits for all saves together.
+const SAVE_WITHIN: Duration = Duration::from_secs(10);
+
 /// Counts the work that runs on a node.
 #[derive(Debug, Default)]
 pub(crate) struct Works {
@@ -20,8 +23,28 @@ pub(crate) struct Works {
 #[derive(Debug, Default)]
 struct State {
     running: usize,
+    /// The number of [`Saver`]s.
+    savers: usize,
     /// When the node leaves even if work is still running. `None` before a shutdown.
     finish_by: Option<Instant>,
+    awaited: Awaited,
+}
+
+impl State {
+    /// The earliest of several limits applies.
+    fn limit_to(&mut self, limit: Instant) {
+        self.finish_by = Some(self.finish_by.map_or(limit, |earlier| earlier.min(limit)));
+    }
+}
+
+/// What a shutdown waits for before the node leaves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// Each [`Work`], and the handlers of all topics.
+    #[default]
+    AllWork,
+    /// Each [`Saver`].
+    Saves,
 }
 
 /// The state of a shutdown that has begun.
@@ -29,15 +52,29 @@ struct State {
 pub(crate) struct ShutdownProgress {
     /// When the node leaves even if work is still running.
     pub(crate) limit: Instant,
-    /// Whether all work has ended.
+    pub(crate) awaited: Awaited,
+    /// Whether all work that is awaited has ended.
     pub(crate) is_idle: bool,
 }
 
 impl Works {
-    /// Starts a shutdown, in which work has until `limit` to finish. The earliest of several limits applies.
+    /// Starts a shutdown, in which work has until `limit` to finish.
     pub(crate) fn finish_by(&self, limit: Instant) {
+        lock(&self.state).limit_to(limit);
+    }
+
+    /// Starts a shutdown that waits only for saves. If there is nothing to save, its limit is `now`.
+    pub(crate) fn finish_saves(&self, now: Instant) {
         let mut state = lock(&self.state);
-        state.finish_by = Some(state.finish_by.map_or(limit, |earlier| earlier.min(limit)));
+
+        // A second call must not cut short the notice that follows the last save.
+        if state.awaited == Awaited::Saves {
+            return;
+        }
+        state.awaited = Awaited::Saves;
+
+        let limit = if state.savers > 0 { now + SAVE_WITHIN } else { now };
+        state.limit_to(limit);
     }
 
     pub(crate) fn is_finishing(&self) -> bool {
@@ -54,15 +91,21 @@ impl Works {
     /// Returns the number of pieces of work.
     #[cfg(feature = "simulation")]
     pub(crate) fn len(&self) -> usize {
-        lock(&self.state).running
+        let state = lock(&self.state);
+        state.running + state.savers
     }
 
     /// Returns the shutdown's progress, or `None` before a shutdown.
     pub(crate) fn progress(&self) -> Option<ShutdownProgress> {
         let state = lock(&self.state);
+        let left = match state.awaited {
+            Awaited::AllWork => state.running,
+            Awaited::Saves => state.savers,
+        };
         Some(ShutdownProgress {
             limit: state.finish_by?,
-            is_idle: state.running == 0,
+            awaited: state.awaited,
+            is_idle: left == 0,
         })
     }
 }
@@ -78,7 +121,7 @@ pub(crate) async fn end_of_loop(shared: &Shared) -> Result<(), WorkError> {
     }
 }
 
-/// One piece of running work. A shutdown waits until all of these have been dropped.
+/// One piece of running work. A graceful shutdown waits until all of these have been dropped.
 #[derive(Debug)]
 pub(crate) struct Work {
     shared: Arc<Shared>,
@@ -123,13 +166,39 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        let mut state = lock(&self.shared.works.state);
-        state.running -= 1;
-        let is_awaited = state.finish_by.is_some();
-        drop(state);
+        count_end(&self.shared, |state| state.running -= 1);
+    }
+}
 
-        if is_awaited {
-            self.shared.doorbell.ring();
+/// A shard whose work has state to save. Even a plain shutdown waits until all of these have been dropped.
+#[derive(Debug)]
+pub(crate) struct Saver {
+    shared: Arc<Shared>,
+}
+
+impl Saver {
+    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+        lock(&shared.works.state).savers += 1;
+        Self {
+            shared: Arc::clone(shared),
         }
+    }
+}
+
+impl Drop for Saver {
+    fn drop(&mut self) {
+        count_end(&self.shared, |state| state.savers -= 1);
+    }
+}
+
+/// Lowers a count, and wakes the driver if a shutdown may be waiting for that.
+fn count_end(shared: &Shared, lower: impl FnOnce(&mut State)) {
+    let mut state = lock(&shared.works.state);
+    lower(&mut state);
+    let is_awaited = state.finish_by.is_some();
+    drop(state);
+
+    if is_awaited {
+        shared.doorbell.ring();
     }
 }

@@ -12,8 +12,9 @@ mod runtime;
 mod scheduler;
 mod service;
 
+use crate::locks::{RunOutcome, RunPlan};
 use crate::shared::command::COMMAND_QUEUE;
-use crate::{Closed, Inbox, Lease, Subscribers};
+use crate::{Closed, Cluster, Inbox, Lease, LockGuard, Subscribers};
 use futures_lite::future::poll_once;
 use futures_util::future::join_all;
 use runtime::{Node, TaskHandle, advance_clock, random, spawn, spin, within};
@@ -149,26 +150,75 @@ fn release_wakes_those_who_watch_the_lease() {
     });
 }
 
+/// Lets two threads work under a guard's lock while `end` gives the guard up, and checks that a rival gets
+/// the lock as soon as both have finished, and no sooner.
+async fn expect_handover<F>(cluster: &Cluster, guard: LockGuard, end: impl FnOnce(LockGuard) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let rival = cluster.lock(guard.key());
+
+    // The longer spin outlasts a handover, and the shorter one races with the guard.
+    let (sender, finished) = async_channel::bounded(2);
+    for lease in [guard.lease(), Lease::clone(&guard)] {
+        let sender = sender.clone();
+        spawn(async move {
+            spin(if random(4) == 0 { 400 } else { 20 });
+            sender.try_send(()).unwrap();
+            drop(lease);
+        });
+    }
+    let ending = spawn(end(guard));
+
+    let next = within(AT_ONCE, "the handover", rival.acquire()).await;
+    assert_eq!(finished.len(), 2, "the lock was released before its last lease");
+    drop(next.unwrap());
+    within(AT_ONCE, "the end of the guard", ending.join()).await;
+}
+
 #[test]
-fn last_lease_hands_its_lock_over() {
+fn last_lease_hands_its_lock_over_after_a_drop() {
     explore(FOCUSED_RUNS, || async {
         let cluster = Node::start().cluster;
         let guard = cluster.lock("lock").acquire().await.unwrap();
+        expect_handover(&cluster, guard, |guard| async move { drop(guard) }).await;
+    });
+}
 
-        let (sender, finished) = async_channel::bounded(2);
-        for lease in [guard.lease(), Lease::clone(&guard)] {
-            let sender = sender.clone();
-            spawn(async move {
-                spin(20);
-                sender.try_send(()).unwrap();
-                drop(lease);
-            });
-        }
-        spawn(async move { drop(guard) });
+#[test]
+fn last_lease_hands_its_lock_over_after_a_release() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let guard = cluster.lock("lock").acquire().await.unwrap();
+        let release = |guard: LockGuard| async move { guard.release().await.unwrap() };
+        expect_handover(&cluster, guard, release).await;
+    });
+}
 
-        let next = within(AT_ONCE, "the handover", cluster.lock("lock").acquire()).await;
-        assert_eq!(finished.len(), 2, "the lock was released before its last lease");
-        drop(next.unwrap());
+#[test]
+fn last_lease_hands_its_lock_over_after_a_cancelled_release() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let guard = cluster.lock("lock").acquire().await.unwrap();
+        let cancel = |guard: LockGuard| async move {
+            poll_once(guard.release()).await;
+        };
+        expect_handover(&cluster, guard, cancel).await;
+    });
+}
+
+#[test]
+fn last_lease_hands_its_lock_over_after_a_finished_run() {
+    explore(FOCUSED_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let plan = RunPlan::At(cluster.system_time());
+        let (guard, _) = cluster.job("job").begin_run(plan).await.unwrap().unwrap();
+
+        let finish = |guard: LockGuard| async move { guard.finish_run(RunOutcome::Succeeded).await.unwrap() };
+        expect_handover(&cluster, guard, finish).await;
+
+        let repeated = cluster.job("job").begin_run(plan).await.unwrap();
+        assert!(repeated.is_none(), "the run was not recorded");
     });
 }
 
@@ -192,7 +242,13 @@ fn last_lease_may_be_taken_while_its_leader_steps_down() {
         let election = cluster.elect("leader");
         let leadership = election.clone().campaign().await.unwrap();
 
-        spawn(async move { drop(leadership) });
+        spawn(async move {
+            if random(2) == 0 {
+                drop(leadership);
+            } else {
+                leadership.step_down().await.unwrap();
+            }
+        });
         spin(5);
 
         if let Some(lease) = election.lease() {
@@ -224,6 +280,40 @@ fn shutdown_wakes_those_who_wait_for_it() {
             join_all(waiters.iter().map(TaskHandle::join)).await;
         })
         .await;
+    });
+}
+
+#[test]
+fn shutdown_ends_as_soon_as_the_entities_have_saved() {
+    const KEYS: [&str; 2] = ["first", "second"];
+
+    explore(LOAD_RUNS, || async {
+        let cluster = Node::start().cluster;
+        let (sender, saved) = async_channel::bounded(KEYS.len());
+        let entities = cluster.topic::<(), ()>("saves").entities().shards(2);
+        spawn(entities.clone().run(move |_, mut inbox| {
+            let sender = sender.clone();
+            async move {
+                while let Some(((), reply)) = inbox.next().await {
+                    reply.send(());
+                }
+                spin(50);
+                sender.try_send(inbox.lease().is_held()).unwrap();
+                Ok(())
+            }
+        }));
+        for key in KEYS {
+            entities.request(key, &()).await.unwrap();
+        }
+
+        within(AT_ONCE, "the shutdown", cluster.shutdown()).await;
+        for _ in KEYS {
+            assert_eq!(
+                saved.try_recv(),
+                Ok(true),
+                "an entity did not save under its lock"
+            );
+        }
     });
 }
 

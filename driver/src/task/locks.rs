@@ -15,6 +15,7 @@ use quorate_core::{
     LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunState, Stats,
 };
 use std::collections::{BTreeSet, VecDeque};
+use std::mem;
 use std::sync::Arc;
 use tracing::Span;
 
@@ -57,6 +58,15 @@ struct HeldLock {
     loss_reported: bool,
     /// The lock's entry in [`LockCalls::reminders`], once its release is postponed.
     reminder: Option<LockTimer>,
+    recording: Option<Recording>,
+}
+
+/// A finished run whose record is not committed yet, and whose lock still had leases when it finished.
+struct Recording {
+    /// Keeps the last lease from releasing the lock before the commit.
+    hold: Hold,
+    /// Dropping it tells the caller that the run was not recorded in time.
+    slot: SlotWriter<bool>,
 }
 
 impl HeldLock {
@@ -99,6 +109,8 @@ pub(super) struct LockCalls {
     reminders: BTreeSet<LockTimer>,
     /// The locks that are not renewed because their holders are blocked.
     withheld: BTreeSet<LockId>,
+    /// Whether [`stop_before_saves`](Self::stop_before_saves) has run.
+    has_stopped_before_saves: bool,
     waits: Histogram,
     holds: Histogram,
     /// Number of locks that were reported as lost.
@@ -121,6 +133,7 @@ impl LockCalls {
             stop_timers: RisingSet::default(),
             reminders: BTreeSet::new(),
             withheld: BTreeSet::new(),
+            has_stopped_before_saves: false,
             waits: Histogram::default(),
             holds: Histogram::default(),
             lost: 0,
@@ -151,6 +164,10 @@ impl LockCalls {
             LockCommand::ListRuns(after, slot) => self.query(node, now, slot, Entry::ListRuns, |node| {
                 node.list_runs(now, after)
             }),
+            // SAFETY (last lease): `finish_run` would make the node release the lock.
+            LockCommand::FinishRun(hold, run, slot) if hold.awaits_loans() => {
+                self.begin_recording(node, now, &run, Recording { hold, slot });
+            }
             LockCommand::FinishRun(hold, run, slot) => self.finish_run(node, now, &hold, &run, slot),
             LockCommand::SetTtl(id, ttl, slot) => slot.finish(Some(self.set_ttl(node, now, id, ttl))),
             LockCommand::List(query, slot) => match query.origin {
@@ -256,6 +273,26 @@ impl LockCalls {
         }
     }
 
+    /// Records a finished run, and keeps its lock.
+    fn begin_recording(&mut self, node: &mut Node, now: Instant, run: &FinishedRun, recording: Recording) {
+        let id = recording.hold.id();
+        let is_held = node.record_run(now, id, run).is_ok();
+        match self.entries.get_mut(&id) {
+            Some(Entry::Held(held)) if is_held => held.recording = Some(recording),
+            _ => recording.slot.finish(Some(false)),
+        }
+    }
+
+    fn finish_recording(&mut self, id: LockId) {
+        if let Some(Entry::Held(held)) = self.entries.get_mut(&id)
+            && let Some(Recording { hold, slot }) = held.recording.take()
+        {
+            // If the leases are gone by now, the release has to precede the caller's next request.
+            drop(hold);
+            slot.finish(Some(true));
+        }
+    }
+
     /// Changes the ttl of a lock, and shortens its local lease if necessary.
     ///
     /// The driver must have processed all of the node's earlier events. Otherwise, an earlier renewal could
@@ -290,7 +327,7 @@ impl LockCalls {
         self.end_lease(now, &entry, LostReason::Expired);
     }
 
-    /// Handles a guard that was dropped while the application still has a lease.
+    /// Handles a guard that was dropped or released while the application still has a lease.
     pub(super) fn on_postponed(&mut self, id: LockId) {
         let Some(Entry::Held(held)) = self.entries.get_mut(&id) else {
             return;
@@ -418,6 +455,7 @@ impl LockCalls {
                     slot.finish(Some(Ok(state)));
                 }
             }
+            LockEvent::RunRecorded { id, .. } => self.finish_recording(id),
             LockEvent::ReleaseConfirmed { id, .. } => self.finish_release(id, true),
             LockEvent::ReleaseUnconfirmed { id, .. } => self.finish_release(id, false),
             // All other releases were requested by `cancel` or `release`, which have already removed their
@@ -449,6 +487,7 @@ impl LockCalls {
             stop_at,
             loss_reported: false,
             reminder: None,
+            recording: None,
         };
         self.stop_timers.insert(held.stop_timer());
         self.entries.insert(id, Entry::Held(held));
@@ -487,6 +526,30 @@ impl LockCalls {
         let lease = held.lease.view();
         let held_for = now.saturating_since(held.since);
         self.emit_lost(&lease, reason, held_for);
+    }
+
+    /// Stops the holders that a plain shutdown gives no time, as the node would if it left now. Only the first
+    /// call has an effect, because loops start no new work afterwards.
+    pub(super) fn stop_before_saves(&mut self, node: &mut Node, now: Instant) {
+        let has_stopped = mem::replace(&mut self.has_stopped_before_saves, true);
+        if has_stopped {
+            return;
+        }
+
+        let mut ids = Vec::new();
+        for entry in self.entries.values() {
+            if let Entry::Held(HeldLock { lease, .. }) = entry
+                && lease.stops_before_saves()
+            {
+                ids.push(lease.id());
+            }
+        }
+
+        for id in ids {
+            // This fails only for a lock that is no longer renewed anyway.
+            let _ = node.stop_renewing(now, id);
+            self.on_stop(now, id, LostReason::Leaving);
+        }
     }
 
     fn on_failed(&mut self, now: Instant, id: LockId, error: LockError) {

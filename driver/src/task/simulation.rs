@@ -31,7 +31,8 @@ impl<I: Io> Driver<I> {
         &mut self.io
     }
 
-    /// Asks the node to leave, as [`Cluster::shutdown`](crate::Cluster::shutdown) does.
+    /// Asks the node to leave, as [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) does with a
+    /// limit of zero.
     pub fn leave(&self) {
         self.shared.leave();
     }

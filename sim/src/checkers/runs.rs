@@ -296,7 +296,7 @@ impl Runs {
                 }
                 Ok(())
             }
-            Command::FinishRun { id, ref run, result } => {
+            Command::FinishRun { id, ref run, result } | Command::RecordRun { id, ref run, result } => {
                 // An error means that the lease expired first, even if `Lost` is still in the event queue.
                 if result.is_ok()
                     && let Some(held) = self.held.get_mut(&(node, id))
@@ -324,7 +324,11 @@ impl Runs {
                 self.held.insert((node, id), held);
             }
             LockEvent::RunRead { id, state, .. } => return self.on_read(world, node, id, state.finished),
-            LockEvent::Released { id, .. } => self.on_released(world, node, id),
+            LockEvent::RunRecorded { id, .. } => self.on_recorded(world, node, id),
+            LockEvent::Released { id, .. } => {
+                self.on_recorded(world, node, id);
+                self.held.remove(&(node, id));
+            }
             LockEvent::Lost { id, .. } => {
                 if let Some(held) = self.held.remove(&(node, id))
                     && let Some(due) = held.finished
@@ -438,9 +442,9 @@ impl Runs {
         self.check_not_early(world, node, run, due)
     }
 
-    /// Handles the release of a lock, which confirms the record if the lock's run has finished.
-    fn on_released(&mut self, world: &World, node: NodeIndex, id: LockId) {
-        if let Some(held) = self.held.remove(&(node, id))
+    /// Handles an event that confirms the record, if the lock's run has finished.
+    fn on_recorded(&mut self, world: &World, node: NodeIndex, id: LockId) {
+        if let Some(held) = self.held.get(&(node, id))
             && let Some(due) = held.finished
             && let Some(job) = self.jobs.get_mut(&held.key)
             && held.token > job.removed

@@ -205,7 +205,7 @@ impl Env {
     /// [`stop_timeout`](crate::Simulation::stop_timeout).
     ///
     /// Without a handler, the signal kills the process in [`simulate`](crate::simulate). In a
-    /// [`Sim`](crate::Sim), it acts like [`Cluster::shutdown`].
+    /// [`Sim`](crate::Sim), it acts like [`Cluster::shutdown_within`] with a limit of zero.
     ///
     /// # Cancel safety
     /// This method is cancel safe. The future completes even if it is created after the signal.

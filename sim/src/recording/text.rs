@@ -320,6 +320,11 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> Des
             "finishes its run".into(),
             format!("{id:?}: {result:?}"),
         ),
+        Command::RecordRun { id, result, .. } => Description::new(
+            Class::Message,
+            "records its run".into(),
+            format!("{id:?}: {result:?}"),
+        ),
         Command::SetLockTtl { id, ttl, result } => match result {
             Ok(_) => Description::new(
                 Class::Message,
@@ -428,6 +433,9 @@ fn lock_event(event: &LockEvent) -> Description {
         }
         LockEvent::RunRead { id, state, .. } => {
             Description::new(Class::Outcome, "run read".into(), format!("{id:?}: {state:?}"))
+        }
+        LockEvent::RunRecorded { id, .. } => {
+            Description::new(Class::Outcome, "run recorded".into(), format!("{id:?}"))
         }
         LockEvent::RunsListed { id, runs, .. } => {
             Description::new(Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))

@@ -258,11 +258,16 @@ impl User {
     async fn use_node(&mut self) {
         let cluster = &self.cluster;
         let time = self.random.scaled_millis(1, 2_000);
-        let may_stop = self.env.true_time() + Duration::from_secs(1) + time < self.program.until;
+
+        // The node has to start leaving before the chaos ends.
+        let may_stop = |limit| self.env.true_time() + Duration::from_secs(1) + limit < self.program.until;
+        let time_for_saves = Duration::from_secs(10);
+        let lets_save = self.random.one_in(2);
 
         match self.random.below(32) {
-            0 if may_stop => cluster.shutdown().await,
-            1 if may_stop => cluster.shutdown_within(time).await,
+            0 if may_stop(time_for_saves) && lets_save => cluster.shutdown().await,
+            0 if may_stop(Duration::ZERO) => cluster.shutdown_within(Duration::ZERO).await,
+            1 if may_stop(time) => cluster.shutdown_within(time).await,
             2..8 => {
                 let _ = cluster.refresh_seeds().await;
             }

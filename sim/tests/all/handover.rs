@@ -1,5 +1,7 @@
 //! Locks pass to the next waiter when their holder has to stop.
 
+mod saves;
+
 use crate::replicas::{Replicas, at_fixed_rate, run, settings};
 use crate::{ms, named, secs};
 use bytes::Bytes;

@@ -1,8 +1,9 @@
-//! A lock is released when its last lease is dropped. Tasks stand in for threads, which cannot be stopped.
+//! A lock is free once its guard and all its leases are gone. Tasks stand in for threads, which cannot be
+//! stopped.
 
+mod endings;
 mod entities;
 
-use crate::logs::run_logged;
 use crate::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
 use futures_lite::future::zip;
@@ -364,20 +365,4 @@ fn shard_moves_once_its_thread_has_ended_or_its_lease_has_expired() {
             }
         });
     }
-}
-
-#[test]
-fn lease_that_outlives_an_explicit_release_is_logged() {
-    run_logged(async |log| {
-        let (replicas, resource) = start().await;
-
-        for (time, warnings) in [(ms(900), 0), (ms(1100), 1)] {
-            let guard = replicas[1].lock(KEY).await.unwrap();
-            let thread = resource.spawn(guard.lease(), time);
-            guard.release().await.unwrap();
-
-            thread.await;
-            assert_eq!(log.containing("kept after an explicit release").len(), warnings);
-        }
-    });
 }

@@ -1,5 +1,6 @@
 //! The leader's replies, and their effects on the client.
 
+use super::leases::AfterRecord;
 use super::{Actions, Client};
 use crate::base::{GroupId, Instant, RaftId, WallTime};
 use crate::locks::call::{Grant, LockReply};
@@ -201,10 +202,14 @@ impl Client {
     fn on_recorded(&mut self, now: Instant, group: GroupId, number: u64, out: &mut Actions) {
         self.records.acknowledge(now, group, number);
 
-        // The lock of a finished run is only held until its record is committed.
-        for id in self.leases.finished(|key| !self.records.is_pending(key)) {
-            let released = self.release(now, id, out);
-            debug_assert_eq!(released, Ok(()));
+        for (id, after) in self.leases.take_recorded(|key| !self.records.is_pending(key)) {
+            match after {
+                AfterRecord::Release => {
+                    let released = self.release(now, id, out);
+                    debug_assert_eq!(released, Ok(()));
+                }
+                AfterRecord::Report => out.events.push(LockEvent::RunRecorded { id }),
+            }
         }
     }
 }

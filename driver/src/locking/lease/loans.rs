@@ -5,10 +5,10 @@
 //! driver's own leases are *views*, which are not counted.
 //!
 //! When the work ends, its leases are *recalled*: they all report the end, but the node keeps the lock. If
-//! the guard is then dropped while a loan remains, the release is *postponed* until the last loan is dropped.
+//! the guard is then dropped or released while a loan remains, the release is *postponed* until the last loan
+//! is dropped.
 
 use super::{Lease, State};
-use crate::locking::log;
 use crate::shared::slot::{OpKey, lock};
 use crate::shared::work::Work;
 use quorate_core::{Duration, Instant};
@@ -46,15 +46,6 @@ enum Phase {
     Recalled,
     /// The guard is gone, so the last loan releases the lock.
     Postponed,
-    /// The holder asked for the release at this time, which waits for no loan.
-    Waived(Instant),
-}
-
-impl Loans {
-    /// Lets the release go ahead even if loans remain.
-    pub(super) fn waive(&mut self, now: Instant) {
-        self.phase = Phase::Waived(now);
-    }
 }
 
 impl State {
@@ -95,8 +86,9 @@ impl Lease {
 
     /// Like [`lend`](Self::lend), but the lock is also renewed while the release waits.
     ///
-    /// This suits a single piece of work, which ends every time, so that a forgotten lease shows on the first
-    /// try. A leader or a shard rarely ends, and a forgotten lease must not block its failover.
+    /// Used for `run` and jobs. A leaked lease then blocks the very next run, so the user finds it in
+    /// development. Leaders and shards don't use this: there, a leak would stay hidden until it blocked a
+    /// failover.
     pub(crate) fn lend_with_renewals(&self) -> Self {
         let work = Work::new(&self.inner.shared);
 
@@ -118,13 +110,21 @@ impl Lease {
         }
 
         let mut state = lock(&self.inner.state);
-        if state.loans.phase == Phase::Working && !state.free {
-            state.loans.phase = Phase::Recalled;
-            state.loans.recalled_at = self.inner.shared.now();
-
+        let is_new = self.begin_recall(&mut state);
+        if is_new {
             let end_reason = state.reason_after_release();
             self.finish(state, end_reason);
         }
+    }
+
+    /// Notes that the work has ended. Returns whether that is new, so that the leases have yet to be ended.
+    pub(super) fn begin_recall(&self, state: &mut State) -> bool {
+        let is_new = state.loans.phase == Phase::Working && !state.free;
+        if is_new {
+            state.loans.phase = Phase::Recalled;
+            state.loans.recalled_at = self.inner.shared.now();
+        }
+        is_new
     }
 
     pub(crate) fn recalled_at(&self) -> Instant {
@@ -181,18 +181,7 @@ impl Lease {
         match phase {
             Phase::Recalled => self.wake(),
             Phase::Postponed => self.release(),
-            Phase::Waived(at) => self.warn_if_late(at),
             Phase::Working => {}
-        }
-    }
-
-    /// Logs a loan that has clearly outlived an explicit release. One that merely goes out of scope right after
-    /// the release is harmless.
-    fn warn_if_late(&self, released_at: Instant) {
-        let shared = &self.inner.shared;
-        let late = shared.now().saturating_since(released_at);
-        if late > RECALL_WAIT {
-            log::release_outlived(shared, self, late);
         }
     }
 }

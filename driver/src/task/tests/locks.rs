@@ -269,7 +269,7 @@ fn lock_is_released_when_release_is_dropped_before_driver_receives_it() {
         if is_queue_full {
             fill_command_queue(&node.cluster);
         }
-        let lease = guard.lease();
+        let lease = guard.uncounted_lease();
         let mut release = Box::pin(guard.release());
         assert_eq!(poll_now(pin!(&mut release)), None);
         assert_eq!(

@@ -40,7 +40,7 @@ pub(super) struct Ledger {
     until: Instant,
     last_number: Cell<u64>,
     /// What each task works on and under which lease, by the number of its claim.
-    claims: RefCell<BTreeMap<u64, (String, Lease, Share)>>,
+    claims: RefCell<BTreeMap<u64, Worker>>,
     /// The messages that have reached a handler, with their receivers.
     handled: RefCell<BTreeSet<(u64, NodeId)>>,
     /// The messages whose error promises that they have not run at the given node, or at any node if it is
@@ -51,15 +51,87 @@ pub(super) struct Ledger {
     runs: RefCell<BTreeMap<String, RunHistory>>,
 }
 
-/// A task's claim that it holds a lock. Dropping it ends the claim.
-pub(super) struct Claim {
+/// A task that works under a lock.
+#[derive(Debug)]
+struct Worker {
+    name: String,
+    lease: Lease,
+    share: Share,
+    /// For the clock of the task's host.
+    env: Env,
+    /// The end of the lease, as the task last read it. A wrong release would set [`Lease::remaining`] to zero,
+    /// and so excuse itself, which is why the ledger remembers the promise.
+    promised_until: Instant,
+    /// How far ahead the task may rely on its lease.
+    longest_promise: Duration,
+}
+
+impl Worker {
+    fn read_promise(&mut self) {
+        let until = self.env.now() + self.lease.remaining().min(self.longest_promise);
+        self.promised_until = self.promised_until.max(until);
+    }
+
+    fn has_time_left(&self) -> bool {
+        self.env.now() < self.promised_until || !self.lease.remaining().is_zero()
+    }
+}
+
+/// Removes a [`Worker`] from the ledger when it is dropped.
+struct Registration {
     ledger: Rc<Ledger>,
     number: u64,
 }
 
-impl Drop for Claim {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.ledger.claims.borrow_mut().remove(&self.number);
+    }
+}
+
+/// A task's claim that it holds a lock. Dropping it ends the claim, unless a thread has a share in it.
+pub(super) struct Claim(Rc<Registration>);
+
+impl Claim {
+    fn with_worker<T>(&self, act: impl FnOnce(&mut Worker) -> T) -> Option<T> {
+        self.0.ledger.claims.borrow_mut().get_mut(&self.0.number).map(act)
+    }
+
+    /// Records that the task asks for this ttl, which can shorten its lease at any time from now on.
+    pub(super) fn on_set_ttl(&self, ttl: Duration) {
+        // Half of the ttl leaves room for the allowance for drift.
+        self.with_worker(|worker| {
+            worker.longest_promise = worker.longest_promise.min(ttl / 2);
+            worker.promised_until = worker.promised_until.min(worker.env.now() + ttl / 2);
+        });
+    }
+
+    /// During the chaos, sometimes starts a task that keeps the claim after the end of its lease, like a
+    /// thread that cannot be stopped.
+    pub(super) fn maybe_start_thread(&self, env: &Env) {
+        let chaos_left = self.0.ledger.until.saturating_since(env.true_time());
+        if chaos_left.is_zero() || !env.random().is_multiple_of(8) {
+            return;
+        }
+        let Some(lease) = self.with_worker(|worker| worker.lease.clone()) else {
+            return;
+        };
+
+        let registration = Rc::clone(&self.0);
+        let extra_time = Duration::from_millis(env.random() % 3_000);
+        let thread = async move {
+            let _registration = registration;
+            lease.ended().await;
+            Env::current().sleep(extra_time).await;
+        };
+        env.spawn(async move { Env::current().timeout(chaos_left, thread).await });
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        // The lock is about to be given up, so this is the promise that a remaining thread relies on.
+        self.with_worker(Worker::read_promise);
     }
 }
 
@@ -129,31 +201,42 @@ impl Ledger {
 
         // A stranger that finds no member can be a cluster of its own.
         if env.is_member() {
-            let mut claims = self.claims.borrow_mut();
-            claims.insert(number, (name.into(), lease.clone(), share));
+            let mut worker = Worker {
+                name: name.into(),
+                lease: lease.clone(),
+                share,
+                env: env.clone(),
+                promised_until: Instant::ZERO,
+                longest_promise: Duration::MAX,
+            };
+            worker.read_promise();
 
-            let is_valid =
-                |(other, lease, _): &&(String, Lease, _)| other == name && !lease.remaining().is_zero();
+            let mut claims = self.claims.borrow_mut();
+            claims.insert(number, worker);
+
+            let is_valid = |worker: &&Worker| worker.name == name && worker.has_time_left();
             let holders: Vec<_> = claims.values().filter(is_valid).collect();
-            let units: u64 = holders
-                .iter()
-                .map(|&&(_, _, Share(units, _))| u64::from(units))
-                .sum();
+            let units: u64 = holders.iter().map(|worker| u64::from(worker.share.0)).sum();
             let Share(_, capacity) = share;
 
             let is_excused = self.exceptions.iter().any(|time| time.contains(&env.true_time()));
             let checked = check!(
                 WorkersFitCapacity.unless(is_excused),
                 units <= u64::from(capacity),
-                "these leases have time left: {holders:?}"
+                "these leases have time left: {:?}",
+                Vec::from_iter(
+                    holders
+                        .iter()
+                        .map(|worker| (&worker.lease, worker.promised_until))
+                )
             );
             report(env, checked);
         }
 
-        Claim {
+        Claim(Rc::new(Registration {
             ledger: Rc::clone(self),
             number,
-        }
+        }))
     }
 
     /// Does the work of a lock, a leader, a run or a shard, for `time` or until it has to finish.
@@ -171,8 +254,8 @@ impl Ledger {
         };
 
         check_lease();
-        let claim = Rc::new(self.claim(&env, &lease, share));
-        self.maybe_outlive_work(&env, &lease, &claim);
+        let claim = self.claim(&env, &lease, share);
+        claim.maybe_start_thread(&env);
 
         let must_finish = env.timeout(time, lease.finish_requested()).await.is_some();
         check_lease();
@@ -185,31 +268,12 @@ impl Ledger {
         }
     }
 
-    /// During the chaos, sometimes starts a task that keeps a claim after the end of its work, like a thread
-    /// that cannot be stopped.
-    fn maybe_outlive_work(&self, env: &Env, lease: &Lease, claim: &Rc<Claim>) {
-        let chaos_left = self.until.saturating_since(env.true_time());
-        if chaos_left.is_zero() || !env.random().is_multiple_of(8) {
-            return;
-        }
-
-        let lease = lease.clone();
-        let claim = Rc::clone(claim);
-        let extra_time = Duration::from_millis(env.random() % 3_000);
-        let thread = async move {
-            let _claim = claim;
-            lease.ended().await;
-            Env::current().sleep(extra_time).await;
-        };
-        env.spawn(async move { Env::current().timeout(chaos_left, thread).await });
-    }
-
     /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.
     pub(super) fn workers(&self, key: &str) -> Vec<u64> {
         let claims = self.claims.borrow();
         claims
             .values()
-            .map(|(_, lease, _)| lease)
+            .map(|worker| &worker.lease)
             .filter(|lease| lease.key() == key)
             .map(Lease::token)
             .collect()

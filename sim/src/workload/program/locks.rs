@@ -41,8 +41,11 @@ impl User {
         (request.ttl(self.draw_ttl()), share)
     }
 
+    /// Claims the lock of a guard. A thread sometimes keeps the claim, however the guard ends.
     fn claim(&self, lease: &Lease, share: Share) -> Claim {
-        self.program.ledger.claim(&self.env, lease, share)
+        let claim = self.program.ledger.claim(&self.env, lease, share);
+        claim.maybe_start_thread(&self.env);
+        claim
     }
 
     pub(super) async fn use_locks(&mut self) {
@@ -111,6 +114,7 @@ impl User {
             // Call one method of the guard, and compare its result with the guard's state.
             let is_consistent = match self.random.below(16) {
                 0..5 => {
+                    claim.on_set_ttl(ttl);
                     env.timeout(time, guard.set_ttl(ttl)).await != Some(Ok(()))
                         || guard.ttl() == ttl
                         || !guard.is_held()
@@ -142,7 +146,7 @@ impl User {
         }
 
         drop(claim);
-        let lease = guard.lease();
+        let lease = guard.uncounted_lease();
         if self.random.one_in(2) {
             let _ = guard.release().await;
         } else {
@@ -245,7 +249,7 @@ impl User {
                         return;
                     }
 
-                    let _claim = self.claim(&guard, Share::EXCLUSIVE);
+                    let claim = self.claim(&guard, Share::EXCLUSIVE);
                     self.env.sleep(time).await;
                     ledger.on_run(key, if fails { None } else { Some(due) });
 
@@ -253,6 +257,7 @@ impl User {
                         retry: self.random.one_in(2),
                     };
                     let outcome = if fails { failure } else { RunOutcome::Succeeded };
+                    drop(claim);
                     let _ = guard.finish_run(outcome).await;
                 }
                 is_skipped

@@ -44,6 +44,24 @@ fn lock_is_released_when_its_run_is_recorded() {
 }
 
 #[test]
+fn lock_is_kept_when_its_run_is_only_recorded() {
+    let (mut client, id) = holder();
+    client.hand_over_to(at(100), Some(group()), false);
+    assert_eq!(client.record_run(at(100), id, &run()), Ok(()));
+    let calls = timeout(&mut client, 100).calls;
+    assert!(matches!(&calls[..], [call] if is_record(call)), "{calls:?}");
+
+    let recorded = LockReply::Recorded { number: 1 };
+    assert_eq!(
+        handle_reply(&mut client, 400, &recorded),
+        [LockEvent::RunRecorded { id }]
+    );
+    assert_eq!(handle_reply(&mut client, 400, &recorded), []);
+    assert_eq!(timeout(&mut client, 400).calls, []);
+    assert!(client.is_holder());
+}
+
+#[test]
 fn release_waits_for_record_when_the_lease_ends_first() {
     let (mut client, _) = finished();
     let actions = timeout(&mut client, 9900);

@@ -47,25 +47,59 @@ fn inbox_does_not_delay_the_release() {
 }
 
 #[test]
-fn explicit_release_waits_for_no_lease() {
+fn uncounted_lease_ends_with_the_release_and_does_not_delay_it() {
+    let mut node = TestNode::new();
+    let guard = node.acquire("k");
+    let lease = guard.uncounted_lease();
+
+    assert_eq!(node.run(guard.release()), Ok(()));
+    assert_eq!(lease.check(), Err(LockError::Released));
+    assert_eq!((node.rows(), node.item_count()), (0, 0));
+}
+
+#[test]
+fn explicit_release_returns_at_once_and_leaves_the_lock_to_its_lease() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
 
     let guard = node.acquire("lock");
-    let _of_guard = guard.lease();
-    assert_eq!(node.run(guard.release()), Ok(()));
+    let of_guard = guard.lease();
+    assert_eq!(poll_now(pin!(guard.release())), Some(Ok(())));
 
     let leadership = node.run(cluster.elect("leader").campaign()).unwrap();
-    let _of_leader = leadership.lease();
-    assert_eq!(node.run(leadership.step_down()), Ok(()));
+    let of_leader = leadership.lease();
+    assert_eq!(poll_now(pin!(leadership.step_down())), Some(Ok(())));
 
     let plan = RunPlan::At(cluster.system_time());
     let (guard, _) = node.run(cluster.job("job").begin_run(plan)).unwrap().unwrap();
-    let _of_run = guard.lease();
+    let of_run = guard.lease();
     assert_eq!(node.run(guard.finish_run(RunOutcome::Succeeded)), Ok(()));
+    assert_eq!(node.rows(), 3);
+
+    for lease in [of_guard, of_leader, of_run] {
+        assert_eq!(lease.check(), Err(LockError::Released));
+        assert!(!lease.remaining().is_zero());
+    }
 
     assert_eq!((node.rows(), node.item_count()), (0, 0));
-    assert_eq!(node.run(cluster.stats()).unwrap().locks_lost, 0);
+    let stats = node.run(cluster.stats()).unwrap();
+    assert_eq!((stats.locks_lost, stats.runs_finished), (0, 1));
+}
+
+#[test]
+fn release_that_reports_a_conflict_still_leaves_the_lock_to_its_lease() {
+    let mut node = TestNode::new();
+    let guard = node.acquire("k");
+    let lease = guard.lease();
+
+    let reason = LostReason::Conflict;
+    let until = node.io.now() + lease.remaining();
+    node.handle_event(LockEvent::stop(lease.id(), reason, until));
+    assert_eq!(node.run(guard.release()), Err(LockError::Lost(reason)));
+    assert_eq!(node.rows(), 1);
+
+    drop(lease);
+    assert_eq!(node.rows(), 0);
 }
 
 #[test]
