@@ -20,6 +20,7 @@ pub(crate) mod tests;
 use crate::locking::Lease;
 use crate::log::{MESSAGES, ms, warn_limited};
 use crate::shared::Shared;
+use crate::shared::event_queue::Loss;
 use crate::shared::slot::lock;
 use crate::shared::work::Work;
 use crate::sync::Mutex;
@@ -220,14 +221,33 @@ impl Mailboxes {
 
     // Methods for the driver.
 
-    /// Returns the latest of a sender's messages on a topic that is waiting or being handled.
+    pub(crate) fn now(&self) -> Instant {
+        self.shared.now()
+    }
+
+    /// Removes and returns the losses since the last call, merged into one.
+    pub(crate) fn take_loss(&self) -> Option<Loss> {
+        lock(&self.routes).ledger().missed().take_loss()
+    }
+
+    /// Returns whether this node has ever served a topic.
+    pub(crate) fn has_served(&self) -> bool {
+        lock(&self.routes).ledger().missed().has_served()
+    }
+
+    /// Returns the names of the topics that have a mailbox.
+    pub(crate) fn topics(&self) -> Vec<String> {
+        lock(&self.routes).topic_names()
+    }
+
+    /// Returns the latest of a sender's plain messages on a topic that is waiting or being handled.
     pub(crate) fn latest_from(&self, topic: &str, sender: NodeId) -> Option<ReplyTo> {
         lock(&self.routes)
             .topic_queue(topic.as_bytes())?
             .latest_from(sender)
     }
 
-    /// Counts the messages from one sender, up to and including `last`, that a topic has yet to handle.
+    /// Counts the plain messages from one sender, up to and including `last`, that a topic has yet to handle.
     pub(crate) fn count_unhandled(&self, topic: &str, last: ReplyTo) -> usize {
         lock(&self.routes)
             .topic_queue(topic.as_bytes())
@@ -246,9 +266,7 @@ impl Mailboxes {
                 if serves_peers || message.reply_to.sender() == self.node {
                     routes.deliver(now, members, message);
                 } else {
-                    routes
-                        .ledger()
-                        .answer(message.reply_to, Err(DeliveryError::NotServed));
+                    routes.refuse(&message, DeliveryError::NotServed);
                 }
             }
         });

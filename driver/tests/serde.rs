@@ -120,3 +120,14 @@ fn events_have_exact_tokens_and_durations_with_units() {
         assert_eq!(to_value(event).unwrap(), expected);
     }
 }
+
+#[test]
+fn locks_in_a_file_take_the_same_forms_as_variables() {
+    for (text, locks) in [
+        (r#"{"voters": "a, b"}"#, Locks::voters(["a", "b"])),
+        (r#"{"voters": ["a", "b\n"]}"#, Locks::voters(["a", "b"])),
+        (r#"{"cluster_size": "3"}"#, Locks::cluster_size(3)),
+    ] {
+        assert_eq!(from_str::<Locks>(text).unwrap(), locks);
+    }
+}

@@ -196,9 +196,10 @@ pub enum ClusterEvent {
     WitnessFailed(ConsensusProblem),
     /// The witness is working again.
     WitnessRecovered,
-    /// The witness has failed over or was restored, so it may have lost its last writes. A healthy cluster
-    /// keeps its locks. Otherwise locks return `max_ttl` after this event. Reported by each node that reads
-    /// the record before it is rewritten.
+    /// The witness may have lost its last writes: it has failed over or was restored, or Postgres has
+    /// restarted while no replica was running, which looks like a restore. A healthy cluster keeps its locks.
+    /// Otherwise locks return `max_ttl` after this event. Reported by each node that reads the record before
+    /// it is rewritten.
     WitnessMoved,
     /// The witness record has fencing tokens above 2^53, which only builds from before version 0.1 wrote.
     /// Tokens restart from the clock, so they fall once. Reset the highest token in every store that checks
@@ -439,8 +440,9 @@ impl fmt::Display for ClusterEvent {
             ),
             &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
             Self::WitnessMoved => f.write_str(
-                "the witness failed over or was restored; \
-                 if the coordinator was interrupted too, locks will be unavailable for max_ttl",
+                "the witness may have lost writes, because it failed over, was restored, or restarted while \
+                 no replica was running; unless a coordinator kept running, locks will be unavailable for \
+                 max_ttl",
             ),
             Self::TokensReset => f.write_str(
                 "the witness record had fencing tokens above 2^53, so tokens restart from the clock; reset \

@@ -477,6 +477,14 @@ impl Routes {
         }
     }
 
+    /// Returns the names of the topics that have a mailbox.
+    pub(super) fn topic_names(&self) -> Vec<String> {
+        let names = self.topics.keys();
+        names
+            .map(|name| String::from_utf8_lossy(name).into_owned())
+            .collect()
+    }
+
     /// Returns the mailbox that serves a topic.
     pub(super) fn topic_queue(&self, topic: &[u8]) -> Option<&Queue> {
         self.queues.get(self.topics.get(topic)?).map(Box::as_ref)

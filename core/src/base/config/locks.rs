@@ -34,8 +34,8 @@ enum Choice {
     #[default]
     Off,
     Witness(#[cfg_attr(feature = "serde", serde(deserialize_with = "super::file::setting"))] WitnessUrl),
-    Voters(Vec<String>),
-    ClusterSize(u8),
+    Voters(#[cfg_attr(feature = "serde", serde(deserialize_with = "super::file::setting"))] Vec<String>),
+    ClusterSize(#[cfg_attr(feature = "serde", serde(deserialize_with = "super::file::setting"))] u8),
     BestEffort,
     Alone,
 }

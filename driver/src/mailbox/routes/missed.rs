@@ -2,11 +2,9 @@
 //!
 //! Their senders have nothing to report, because they did deliver them.
 
-use crate::mailbox::Mailboxes;
 use crate::shared::event_queue::Loss;
-use crate::shared::slot::lock;
 use bytes::Bytes;
-use quorate_core::{Instant, NodeId};
+use quorate_core::NodeId;
 use std::collections::BTreeSet;
 
 /// Maximum number of unserved topics that are remembered by name.
@@ -53,35 +51,18 @@ impl Missed {
         }
     }
 
+    /// Removes and returns the losses since the last call, merged into one.
+    pub(in crate::mailbox) const fn take_loss(&mut self) -> Option<Loss> {
+        self.loss.take()
+    }
+
+    pub(in crate::mailbox) const fn has_served(&self) -> bool {
+        self.has_served
+    }
+
     fn record(&mut self, topic: &[u8], from: Option<NodeId>) {
         let topic = Some(String::from_utf8_lossy(topic).into_owned());
         Loss { from, topic }.merge_into(&mut self.loss);
-    }
-}
-
-/// What the driver needs in order to report losses.
-impl Mailboxes {
-    /// Removes and returns the losses since the last call, merged into one.
-    pub(crate) fn take_loss(&self) -> Option<Loss> {
-        lock(&self.routes).ledger.missed().loss.take()
-    }
-
-    /// Returns whether this node has ever served a topic.
-    pub(crate) fn has_served(&self) -> bool {
-        lock(&self.routes).ledger.missed().has_served
-    }
-
-    /// Returns the names of the topics that have a mailbox.
-    pub(crate) fn topics(&self) -> Vec<String> {
-        let routes = lock(&self.routes);
-        let names = routes.topics.keys();
-        names
-            .map(|name| String::from_utf8_lossy(name).into_owned())
-            .collect()
-    }
-
-    pub(crate) fn now(&self) -> Instant {
-        self.shared.now()
     }
 }
 
