@@ -19,6 +19,7 @@ pub(crate) struct Listing {
 /// The listed addresses of one family.
 #[derive(Default)]
 struct Family {
+    len: usize,
     lists_node: bool,
     silent: Vec<SocketAddr>,
 }
@@ -35,11 +36,19 @@ impl Discovery {
     ) -> Listing {
         let mut ipv4 = Family::default();
         let mut ipv6 = Family::default();
+        let mut lists_alias = false;
 
         // Go by the answers, because `contacts` lacks the addresses beyond `max_candidates`.
         let listed: BTreeSet<_> = self.sources.iter().flat_map(|source| &source.addrs).collect();
         for &addr in listed {
+            if own_addr.is_some_and(|own| is_local_alias(addr, own)) {
+                lists_alias = true;
+                continue;
+            }
+
             let family = if addr.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+            family.len += 1;
+
             let state = self.contacts.get(&addr);
             let answered = match state {
                 Some(&SeedState::Reached { peer, .. }) => Some(peer),
@@ -54,18 +63,28 @@ impl Discovery {
             }
         }
 
-        // A name often lists each host once in each family, and one of the families may not work at all. So
-        // only one family counts: the one that lists this node, or else the one that it uses.
-        let is_listed = ipv4.lists_node || ipv6.lists_node;
-        let uses_ipv6 = if ipv4.lists_node != ipv6.lists_node {
-            ipv6.lists_node
-        } else if !is_listed && let Some(own_addr) = own_addr {
-            own_addr.is_ipv6()
-        } else {
-            ipv6.silent.len() > ipv4.silent.len()
-        };
-
-        let Family { silent, .. } = if uses_ipv6 { ipv6 } else { ipv4 };
+        let is_listed = lists_alias || ipv4.lists_node || ipv6.lists_node;
+        let Family { silent, .. } = counted_family(ipv4, ipv6, own_addr);
         Listing { is_listed, silent }
     }
+}
+
+/// Returns whether `addr` is what Debian and its relatives answer for their own host name: a loopback address,
+/// which says nothing about how the other hosts are listed.
+fn is_local_alias(addr: SocketAddr, own_addr: SocketAddr) -> bool {
+    addr.ip().is_loopback() && !own_addr.ip().is_loopback() && addr.port() == own_addr.port()
+}
+
+/// Chooses the family that counts. A name often lists each host once in each, and one of them may not work.
+fn counted_family(ipv4: Family, ipv6: Family, own_addr: Option<SocketAddr>) -> Family {
+    let is_ipv6 = match (ipv4.lists_node, ipv6.lists_node) {
+        (true, false) => false,
+        (false, true) => true,
+        // The smaller family can't list all hosts.
+        (true, true) if ipv4.len != ipv6.len => ipv6.len > ipv4.len,
+        // A node can reach itself in a family that doesn't work between hosts, so go by what its peers see.
+        _ => own_addr.map_or(ipv6.len > ipv4.len, |own| own.is_ipv6()),
+    };
+
+    if is_ipv6 { ipv6 } else { ipv4 }
 }

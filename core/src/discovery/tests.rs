@@ -348,8 +348,32 @@ fn only_one_address_family_counts() {
     let [own_ipv4, own_ipv6, both] = [&[addr(1)][..], &[ipv6(1)], &[addr(1), ipv6(1)]];
     assert_eq!(silent(None, own_ipv4), [addr(3)]);
     assert_eq!(silent(None, own_ipv6), [ipv6(2), ipv6(3)]);
-    assert_eq!(silent(Some(addr(1)), both), [ipv6(2), ipv6(3)]);
+    assert_eq!(silent(Some(addr(1)), both), [addr(3)]);
+    assert_eq!(silent(Some(ipv6(1)), both), [ipv6(2), ipv6(3)]);
     assert_eq!(silent(Some(addr(4)), &[]), [addr(1), addr(3)]);
+}
+
+#[test]
+fn larger_family_counts_when_both_list_the_node() {
+    let seeds = [addr(1), addr(2), ipv6(1), ipv6(2), ipv6(3)];
+    let listing = listing(&seeds, Some(addr(1)), &[ipv6(1)]);
+    assert_eq!(listing.silent, [ipv6(2), ipv6(3)]);
+}
+
+#[test]
+fn loopback_answer_for_own_host_name_lists_the_node_but_chooses_no_family() {
+    let alias = SocketAddr::from(([127, 0, 1, 1], 5000));
+    for dialed_self in [&[][..], &[alias]] {
+        let on_ipv4 = listing(&[alias, addr(2), addr(3)], Some(addr(1)), dialed_self);
+        assert_eq!((on_ipv4.is_listed, on_ipv4.silent), (true, vec![addr(3)]));
+
+        let on_ipv6 = listing(&[alias, ipv6(2), ipv6(3)], Some(ipv6(1)), dialed_self);
+        assert_eq!(on_ipv6.silent, [ipv6(2), ipv6(3)]);
+    }
+
+    // On one machine, other loopback addresses are other voters.
+    let local = SocketAddr::from(([127, 0, 0, 1], 5000));
+    assert_eq!(listing(&[local, alias], Some(local), &[]).silent, [alias]);
 }
 
 #[test]

@@ -286,6 +286,13 @@ fn explain_refusal(view: &View<'_>, refusal: BootstrapRefusal) -> ConsensusProbl
 }
 
 fn problem_in_group(view: &View<'_>) -> Option<ConsensusProblem> {
+    // Other voters may have abandoned the group already, and now refuse to start the next one.
+    if lost::is_lost(view)
+        && let Some(refusal @ BootstrapRefusal::SilentSeeds { .. }) = founding::refusal(view)
+    {
+        return Some(explain_refusal(view, refusal));
+    }
+
     let raft = view.raft;
     if view.is_leaderless() {
         let other_seats = view

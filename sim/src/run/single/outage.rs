@@ -1,12 +1,13 @@
 //! Single faults that inevitably interrupt locks. Locks must come back in time.
 
 use super::{ALL, AT_ONCE, Cluster, LASTING, REPEATED, WITNESS_FAILURES, host, members};
+use crate::dns::CLUSTER;
 use crate::fault::FaultKind;
 use crate::random::Random;
 use crate::recovery::lock_bound;
 use crate::sim::Sim;
 use crate::workload::Users;
-use quorate_core::Duration;
+use quorate_core::{Config, Duration, LockMode};
 
 /// Time between the crash of the voters and their restart.
 const DOWNTIME: Duration = Duration::from_millis(25);
@@ -59,6 +60,11 @@ enum Restart {
     OneSurvives,
 }
 
+/// Returns whether a group starts only with all voters, because the seeds are just the first two hosts.
+fn needs_all_voters(config: &Config) -> bool {
+    config.locks.mode() == LockMode::ClusterSize && config.seeds != [CLUSTER]
+}
+
 /// Restarts the voters, and waits until a new group is open.
 pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     use Restart::{AllCrash, AllLeave, OneStaysAway, OneSurvives};
@@ -66,6 +72,8 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
     let tuning = &cluster.config.tuning;
     let restart = if cluster.has_witness() {
         random.choose(&[AllLeave, AllCrash])
+    } else if needs_all_voters(&cluster.config) {
+        random.choose(&[AllLeave, AllCrash, OneSurvives])
     } else {
         random.choose(&[AllLeave, AllCrash, OneStaysAway, OneSurvives])
     };
