@@ -34,6 +34,7 @@ use quorate_core::{
     Config, DeliveryError, Instant, Message, MessageId, NodeId, ReplyTo, SendRefusal, Stats, SubscriberSetId,
 };
 use routes::{Description, Routes};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -225,9 +226,9 @@ impl Mailboxes {
         self.shared.now()
     }
 
-    /// Removes and returns the losses since the last call, merged into one.
-    pub(crate) fn take_loss(&self) -> Option<Loss> {
-        lock(&self.routes).ledger().missed().take_loss()
+    /// Removes and returns the losses since the last call.
+    pub(crate) fn take_losses(&self) -> BTreeSet<Loss> {
+        lock(&self.routes).ledger().missed().take_losses()
     }
 
     /// Returns whether this node has ever served a topic.
@@ -240,11 +241,12 @@ impl Mailboxes {
         lock(&self.routes).topic_names()
     }
 
-    /// Returns the latest of a sender's plain messages on a topic that is waiting or being handled.
-    pub(crate) fn latest_from(&self, topic: &str, sender: NodeId) -> Option<ReplyTo> {
+    /// Returns each sender's latest plain message on a topic that is waiting or being handled.
+    pub(crate) fn latest_by_sender(&self, topic: &str) -> BTreeMap<NodeId, ReplyTo> {
         lock(&self.routes)
-            .topic_queue(topic.as_bytes())?
-            .latest_from(sender)
+            .topic_queue(topic.as_bytes())
+            .map(Queue::latest_by_sender)
+            .unwrap_or_default()
     }
 
     /// Counts the plain messages from one sender, up to and including `last`, that a topic has yet to handle.

@@ -18,6 +18,7 @@ use quorate_core::{
     DeliveryError, Instant, LockKey, Message, MessageId, NewMessage, NodeId, ReplyTo, RisingMap, Shedding,
 };
 use reader::{Reader, Wait};
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -646,27 +647,31 @@ impl Queue {
         }
     }
 
-    /// Returns a sender's plain messages that are waiting or being handled.
-    fn unhandled_from(&self, sender: NodeId) -> impl Iterator<Item = ReplyTo> {
+    /// Returns the plain messages that are waiting or being handled.
+    fn unhandled(&self) -> impl Iterator<Item = ReplyTo> {
         let taken = self
             .taken
             .iter()
             .filter(|(_, taken)| matches!(taken, Taken::Message));
         let waiting = self.waiting.iter().filter(|(_, waiting)| !waiting.is_request);
 
-        let all = taken.map(|(&to, _)| to).chain(waiting.map(|(&to, _)| to));
-        all.filter(move |to| to.sender() == sender)
+        taken.map(|(&to, _)| to).chain(waiting.map(|(&to, _)| to))
     }
 
-    /// Returns the latest of a sender's plain messages that is waiting or being handled.
-    pub(super) fn latest_from(&self, sender: NodeId) -> Option<ReplyTo> {
-        self.unhandled_from(sender).max()
+    /// Returns each sender's latest plain message that is waiting or being handled.
+    pub(super) fn latest_by_sender(&self) -> BTreeMap<NodeId, ReplyTo> {
+        let mut latest = BTreeMap::new();
+        for message in self.unhandled() {
+            let known = latest.entry(message.sender()).or_insert(message);
+            *known = message.max(*known);
+        }
+        latest
     }
 
     /// Counts the plain messages from one sender, up to and including `last`, that are waiting or being handled.
     pub(super) fn count_unhandled(&self, last: ReplyTo) -> usize {
-        self.unhandled_from(last.sender())
-            .filter(|&to| to <= last)
+        self.unhandled()
+            .filter(|&to| to.sender() == last.sender() && to <= last)
             .count()
     }
 

@@ -13,7 +13,7 @@ const MAX_UNREAD: usize = 1024;
 const HISTORY: usize = 100;
 
 /// The fields of a [`ClusterEvent::MessagesLost`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Loss {
     pub(crate) from: Option<NodeId>,
     pub(crate) topic: Option<String>,

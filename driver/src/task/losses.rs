@@ -7,7 +7,8 @@
 use crate::mailbox::Mailboxes;
 use crate::shared::event_queue::Loss;
 use quorate_core::{ClusterEvent, Duration, Instant, NodeId, ReplyTo};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
 /// Minimum time between two events.
 const SPACING: Duration = Duration::from_secs(1);
@@ -54,6 +55,9 @@ pub(super) struct PendingLosses {
     has_served: bool,
     /// The reports that wait for older messages. Each has at least one such message, which bounds their number.
     waiting: BTreeMap<Gap, Backlog>,
+    /// The mailboxes' losses, which wait for the next check. Looking up the older messages for each failed one would
+    /// scan its whole mailbox.
+    unchecked: BTreeSet<Loss>,
     check_at: Instant,
 }
 
@@ -70,45 +74,47 @@ impl PendingLosses {
             return;
         };
 
-        match (loss.from, &loss.topic) {
-            // This is the sender's second report of a loss, which only serves to follow the older messages.
-            (Some(from), Some(topic)) => {
-                let is_waiting = self.await_backlog(mailboxes, from, topic.clone());
-                if is_waiting {
-                    return;
-                }
-            }
-            (Some(from), None) => {
-                for topic in mailboxes.topics() {
-                    self.await_backlog(mailboxes, from, topic);
-                }
-            }
-            (None, _) => {}
+        // With a topic, this is the sender's second report of a loss, which only serves to follow the older messages.
+        let is_waiting = self.await_backlogs(mailboxes, &loss);
+        if is_waiting && loss.topic.is_some() {
+            return;
         }
 
         loss.merge_into(&mut self.due);
         self.publish_due(mailboxes.now(), mailboxes, publish);
     }
 
-    /// Schedules a report for when a sender's messages on a topic have been handled. Returns `false` if there are
-    /// none.
-    fn await_backlog(&mut self, mailboxes: &Mailboxes, from: NodeId, topic: String) -> bool {
-        let Some(last) = mailboxes.latest_from(&topic, from) else {
-            return false;
+    /// Schedules a report for when the messages that may be older than a loss have been handled. Returns `false` if
+    /// there are none.
+    fn await_backlogs(&mut self, mailboxes: &Mailboxes, loss: &Loss) -> bool {
+        let topics = match &loss.topic {
+            Some(topic) => vec![topic.clone()],
+            None => mailboxes.topics(),
         };
 
-        let backlog = Backlog {
-            last,
-            count: 0,
-            overdue_at: None,
-        };
-        self.waiting.insert(Gap { from, topic }, backlog);
-        true
+        let mut is_waiting = false;
+        for topic in topics {
+            for (from, last) in mailboxes.latest_by_sender(&topic) {
+                if loss.from.is_some_and(|sender| sender != from) {
+                    continue;
+                }
+
+                let topic = topic.clone();
+                let backlog = Backlog {
+                    last,
+                    count: 0,
+                    overdue_at: None,
+                };
+                self.waiting.insert(Gap { from, topic }, backlog);
+                is_waiting = true;
+            }
+        }
+        is_waiting
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let event = (self.due.is_some() && self.has_served).then_some(self.next_at);
-        let check = (!self.waiting.is_empty()).then_some(self.check_at);
+        let check = (!self.waiting.is_empty() || !self.unchecked.is_empty()).then_some(self.check_at);
         event.into_iter().chain(check).min()
     }
 
@@ -122,10 +128,14 @@ impl PendingLosses {
         mailboxes: &Mailboxes,
         publish: impl FnMut(ClusterEvent),
     ) {
-        if let Some(loss) = mailboxes.take_loss() {
-            loss.merge_into(&mut self.due);
+        for loss in mailboxes.take_losses() {
+            self.unchecked.insert(loss);
         }
         if self.check_at <= now {
+            for loss in mem::take(&mut self.unchecked) {
+                self.await_backlogs(mailboxes, &loss);
+                loss.merge_into(&mut self.due);
+            }
             self.check_backlogs(now, mailboxes);
         }
         self.publish_due(now, mailboxes, publish);

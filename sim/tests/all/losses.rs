@@ -434,3 +434,30 @@ fn loss_is_repeated_after_the_older_messages_of_a_sender_that_has_crashed() {
         assert_eq!(cache.reloads_since(start + secs(20)), 1);
     });
 }
+
+#[test]
+fn loss_at_the_receiver_is_repeated_after_an_older_message_with_a_slow_handler() {
+    for lost in [UNKNOWN, FAILS] {
+        run(async {
+            let replicas = Replicas::start(2, config()).await;
+            let cache = Cache::watch(&replicas[0]);
+            let slow_or_failing = async |number, _| {
+                if number == FAILS {
+                    return Err("on purpose".into());
+                }
+                Env::current().sleep(secs(3)).await;
+                Ok(number)
+            };
+            replicas.env.spawn(updates(&replicas[0]).serve(slow_or_failing));
+
+            let start = replicas.env.now();
+            for number in [1, lost] {
+                updates(&replicas[1]).cast_all(&number).await.unwrap();
+            }
+            replicas.env.sleep(secs(10)).await;
+
+            assert_eq!(cache.reloads_since(start), 2);
+            assert_eq!(cache.reloads_since(start + secs(3)), 1);
+        });
+    }
+}

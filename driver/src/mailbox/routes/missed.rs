@@ -6,14 +6,15 @@ use crate::shared::event_queue::Loss;
 use bytes::Bytes;
 use quorate_core::NodeId;
 use std::collections::BTreeSet;
+use std::mem;
 
 /// Maximum number of unserved topics that are remembered by name.
 const MAX_UNSERVED: usize = 256;
 
 #[derive(Debug, Default)]
 pub(in crate::mailbox) struct Missed {
-    /// The losses that the driver has not taken yet.
-    loss: Option<Loss>,
+    /// The losses that the driver has not taken yet, which it does in every pass.
+    losses: BTreeSet<Loss>,
     /// The topics that have had a message while they were not served. That only matters if they are served later.
     unserved: BTreeSet<Bytes>,
     /// Whether there were more such topics than `unserved` has room for.
@@ -51,9 +52,9 @@ impl Missed {
         }
     }
 
-    /// Removes and returns the losses since the last call, merged into one.
-    pub(in crate::mailbox) const fn take_loss(&mut self) -> Option<Loss> {
-        self.loss.take()
+    /// Removes and returns the losses since the last call.
+    pub(in crate::mailbox) fn take_losses(&mut self) -> BTreeSet<Loss> {
+        mem::take(&mut self.losses)
     }
 
     pub(in crate::mailbox) const fn has_served(&self) -> bool {
@@ -62,7 +63,7 @@ impl Missed {
 
     fn record(&mut self, topic: &[u8], from: Option<NodeId>) {
         let topic = Some(String::from_utf8_lossy(topic).into_owned());
-        Loss { from, topic }.merge_into(&mut self.loss);
+        self.losses.insert(Loss { from, topic });
     }
 }
 
@@ -77,11 +78,14 @@ mod tests {
             missed.on_unserved(number.to_string().as_bytes());
         }
         missed.on_served(b"quiet");
-        assert_eq!(missed.loss, None);
+        assert!(missed.losses.is_empty());
 
         missed.on_unserved(b"one too many");
         assert_eq!(missed.unserved.len(), MAX_UNSERVED);
         missed.on_served(b"one too many");
-        assert_eq!(missed.loss.unwrap().topic.as_deref(), Some("one too many"));
+        assert_eq!(
+            missed.losses.first().unwrap().topic.as_deref(),
+            Some("one too many")
+        );
     }
 }
