@@ -189,7 +189,7 @@ impl<Q, R> Entities<Q, R> {
     /// Because all saves share the application's database connections, a replica ends the instances of only
     /// four shards at a time, and idle instances 64 at a time. The other shards keep serving until their
     /// turn. They stop waiting for it if their leases are at risk, or during a shutdown once no more than
-    /// this time, and no more than half of the shutdown's limit, remains.
+    /// this time remains. With `shutdown_within`, they keep taking turns for at least half of its limit.
     ///
     /// If an instance has been inside one step for more than 0.5 s, its shard first waits up to this long for
     /// that step to end, and keeps serving its other keys in the meantime.

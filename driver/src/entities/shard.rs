@@ -10,6 +10,7 @@ use crate::mailbox::{Mailbox, MailboxEvent, NamedMailboxes};
 use crate::shards::shard_of;
 use crate::shared::concurrent::{Tasks, catch_panic, first_of, unless};
 use crate::shared::slot::lock;
+use crate::shared::work::Awaited;
 use crate::sync::Mutex;
 use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
@@ -423,7 +424,13 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         let near_limit = async {
             shared.leaving().await;
             let left = shared.works.time_left(shared.now());
-            let pause = left.saturating_sub(self.owner.limits.finish_within).max(left / 2);
+            let spare = left.saturating_sub(self.owner.limits.finish_within);
+
+            // The application has not chosen the limit of a plain shutdown, so a slow save must get all of it.
+            let pause = match shared.works.progress().map(|progress| progress.awaited) {
+                Some(Awaited::Saves) => spare,
+                _ => spare.max(left / 2),
+            };
             let _ = cluster.sleep(pause).await;
             Hurry::ShutdownNearsLimit
         };

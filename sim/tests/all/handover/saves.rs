@@ -88,6 +88,17 @@ fn shutdown_lets_entities_save() {
 }
 
 #[test]
+fn slow_saves_of_all_shards_get_the_whole_time() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let pages = Pages::visit(&replicas[0], |_| take(secs(9))).await;
+
+        expect_duration(secs(9)..secs(9) + LEAVING, replicas[0].shutdown()).await;
+        assert_eq!(pages.saved.get(), VISITS);
+    });
+}
+
+#[test]
 fn entities_save_when_all_replicas_stop_at_once() {
     run(async {
         let replicas = Replicas::start(3, settings()).await;
