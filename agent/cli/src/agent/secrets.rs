@@ -14,13 +14,20 @@ pub(crate) fn describe(error: toml::de::Error, text: &str) -> String {
     let index = text.bytes().take(offset).filter(|&byte| byte == b'\n').count();
     let line = text.lines().nth(index).unwrap_or_default();
 
-    let short = format!("line {}: {}", index + 1, error.message());
+    // The message can quote the value, which may be a witness URL under the wrong name.
+    let message = if error.message().contains("://") {
+        "this setting does not take a URL"
+    } else {
+        error.message()
+    };
+
+    let short = format!("line {}: {message}", index + 1);
     let description = if hide_keys(line) != line {
         format!("{short}; if this line contains a key, move the key to its own file and set `key_file`")
     } else if may_have_secret(line) {
         short
     } else {
-        format!("line {} (`{line}`): {}", index + 1, error.message())
+        format!("line {} (`{line}`): {message}", index + 1)
     };
 
     hide_keys(&description)
@@ -55,4 +62,19 @@ pub(crate) fn hide_keys(text: &str) -> String {
         shown.push_str(end);
     }
     shown
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn url_under_the_wrong_name_is_not_quoted() {
+        let text = "cluster_size = \"postgres://me:made-up@db/shop\"";
+        let error = toml::from_str::<BTreeMap<String, u8>>(text).unwrap_err();
+        assert_eq!(
+            super::describe(error, text),
+            "line 1: this setting does not take a URL"
+        );
+    }
 }

@@ -14,7 +14,8 @@ pub(super) fn intended_setting(name: &str, settings: &[&'static str]) -> Option<
         return None;
     }
 
-    let typed = letters(name)?;
+    // People often add what kind of value it is.
+    let typed = letters(name.strip_suffix("_URL").unwrap_or(name))?;
     let near_misses = settings.iter().filter_map(|&setting| {
         let correct = letters(setting)?;
         let typos = strsim::osa_distance(&typed, &correct);

@@ -342,6 +342,7 @@ fn near_misses_are_refused_with_the_right_name() {
         ("QUORATE_SEED", "QUORATE_SEEDS"),
         ("QUORATE_KEYS", "QUORATE_KEY"),
         ("QUORATE_KEYFILE", "QUORATE_KEY_FILE"),
+        ("QUORATE_WITNESS_URL", "QUORATE_WITNESS"),
         ("QUORATE_WITNES", "QUORATE_WITNESS"),
         ("QUORATE_WINTESS", "QUORATE_WITNESS"),
         ("QUORATE_ADVERTIZE", "QUORATE_ADVERTISE"),
