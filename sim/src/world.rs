@@ -49,6 +49,7 @@ pub struct Process {
     /// Whether it belongs to the cluster. `false` for a stranger, whose settings or key differ.
     pub member: bool,
     /// The last answer with any addresses that it got for each name.
+    #[doc(hidden)]
     pub dns_answers: BTreeMap<String, Vec<SocketAddr>>,
     /// `None` after a crash.
     pub(crate) engine: Option<Engine>,

@@ -150,7 +150,8 @@ impl fmt::Display for QuarantineReason {
             Self::Version { ours, theirs } => {
                 write!(
                     f,
-                    "this node supports protocol versions {}-{} but the peer supports {}-{}",
+                    "this node supports protocol versions {}-{} but the peer supports {}-{}, so the two \
+                     releases can't share a cluster: stop all nodes of the older one",
                     ours.0, ours.1, theirs.0, theirs.1
                 )
             }
@@ -761,7 +762,8 @@ pub enum BootstrapRefusal {
     },
     /// A voter of this cluster has different settings, or no common protocol version.
     #[error(
-        "node {id} has incompatible settings or protocol versions; make them match on all eligible nodes"
+        "node {id} has incompatible settings or protocol versions; make them match on all eligible nodes, or \
+         stop all nodes of the older release"
     )]
     #[non_exhaustive]
     OtherSettings {

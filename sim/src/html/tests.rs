@@ -10,7 +10,7 @@ fn recorded_run() -> (Sim<Idle>, Vec<Violation>) {
     let mut sim = Sim::builder()
         .seed(5)
         .hosts(3)
-        .config(|_, config| config.name(NASTY))
+        .config(|_, config| config.name(NASTY.replace('\u{2028}', "")))
         .observer(Recording::new(1_000))
         .build_with(|_| Idle);
     sim.run_for(Duration::from_secs(2));

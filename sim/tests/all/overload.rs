@@ -435,6 +435,8 @@ fn broken_path_fails_requests_as_unreachable_and_is_reported() {
                 match result {
                     Ok(_) => assert!(began < ms(1100) || ended < secs(21) || ended < began + ms(10)),
                     Err(MessageError::Unreachable) => assert!(ended < secs(21)),
+                    // A request can run out of time in the backlog, just after the path has come back.
+                    Err(MessageError::Full) if (secs(20)..secs(21)).contains(&ended) => {}
                     Err(error) => assert!(began < ms(1100), "{error} after {began:?}"),
                 }
             }

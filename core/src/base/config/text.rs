@@ -7,6 +7,10 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 /// A type that a setting can have.
+#[allow(
+    unreachable_pub,
+    reason = "only the `serde` feature exports a function with this bound"
+)]
 pub trait Text: Sized {
     /// Describes the expected format, for error messages.
     const FORM: &'static str;

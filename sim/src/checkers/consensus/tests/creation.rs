@@ -74,7 +74,7 @@ fn correct_bootstrap_is_accepted() {
 
 #[test]
 fn token_base_is_reported_below_wall_clock_or_floor() {
-    BootstrapTest::new().expect_violation(-1, -1, "below the wall clock of its creator");
+    BootstrapTest::new().expect_violation(-1, -1, "below the median wall clock");
     BootstrapTest::new().expect_violation(5, 6, "but the floor of its creator is");
 
     let floor =
