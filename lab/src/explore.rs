@@ -40,7 +40,7 @@ mod state;
 mod witness;
 
 pub(crate) use config::{Config, configs};
-pub(crate) use rules::config_for;
+pub(crate) use rules::configs_for;
 
 use crate::panics;
 use pool::Pool;

@@ -6,7 +6,7 @@ use super::batch::{in_order, interrupted, stop_on_interrupt};
 use super::mutants::Mutant;
 use super::output::{Progress, grouped, json_line};
 use super::table::Table;
-use crate::explore::{Config, Report, config_for, configs, explore};
+use crate::explore::{Config, Report, configs, configs_for, explore};
 use crate::mutant::plant;
 use anyhow::Context as _;
 use serde::Serialize;
@@ -55,7 +55,11 @@ pub(crate) fn run(args: &args::Explore, out: &mut dyn Write) -> anyhow::Result<V
     );
 
     let mut verdict = Verdict::Clean;
-    for rule in rules.0.iter().filter(|rule| config_for(&rule.name).is_some()) {
+    for rule in rules
+        .0
+        .iter()
+        .filter(|rule| configs_for(&rule.name).next().is_some())
+    {
         if search_without(args, rule, out)? != Verdict::Clean {
             verdict = Verdict::Bad;
         }
@@ -71,19 +75,26 @@ fn search_without(
     rule: &'static Mutant,
     out: &mut dyn Write,
 ) -> anyhow::Result<Verdict> {
-    let (name, configs) = match args.config.as_deref() {
-        Some(name) => (name.to_owned(), select_configs(name)?),
-        None => {
-            let config = config_for(&rule.name)
-                .with_context(|| format!("--break: no search covers {}, see lab/README.md", rule.name))?;
-            (config.name.to_owned(), vec![config])
-        }
+    let mut search_in = |name: &str, configs: Vec<Config>| {
+        let configs: Vec<_> = configs
+            .into_iter()
+            .map(|config| config.with(&rule.name))
+            .collect();
+        search(args, name, &configs, Some(rule), out)
     };
-    let configs: Vec<_> = configs
-        .into_iter()
-        .map(|config| config.with(&rule.name))
-        .collect();
-    search(args, &name, &configs, Some(rule), out)
+    if let Some(name) = args.config.as_deref() {
+        return search_in(name, select_configs(name)?);
+    }
+
+    // Each of the rule's configs has to catch it.
+    let mut verdict = None;
+    for config in configs_for(&rule.name) {
+        verdict = Some(search_in(config.name, vec![config])?);
+        if verdict != Some(Verdict::Clean) {
+            break;
+        }
+    }
+    verdict.with_context(|| format!("--break: no search covers {}, see lab/README.md", rule.name))
 }
 
 /// Returns the configs that `--config` selects.

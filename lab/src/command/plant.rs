@@ -8,7 +8,7 @@ use super::output::{Progress, json_line};
 use super::simulate::simulate;
 use super::violation::repro_of_seed;
 use super::{hostile, scenario};
-use crate::explore::{config_for, explore};
+use crate::explore::{configs_for, explore};
 use crate::mutant::plant;
 use crate::panics::is_assertion;
 use quorate_sim::{Schedule, Violation};
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story, &bug.api_test]
             .iter()
             .any(|way| way.is_some())
-            || config_for(&bug.name).is_some();
+            || configs_for(&bug.name).next().is_some();
         let repetitions = if args.quick && is_aimed {
             0
         } else {
@@ -169,7 +169,9 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<AimedCatch>> {
         ("test", format!("plant {name} --quick"), what)
     } else {
         let _planted = plant(Some(name));
-        let report = config_for(name).map(|config| explore(&config.with(name), interrupted));
+        let report = configs_for(name)
+            .next()
+            .map(|config| explore(&config.with(name), interrupted));
         (
             "explore",
             format!("explore --break {name}"),

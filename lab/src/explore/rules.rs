@@ -2,7 +2,7 @@
 
 use super::config::{Config, configs};
 
-/// Mutants that disable a rule, each with the config whose search catches it.
+/// Mutants that disable a rule, each with a config whose search catches it.
 const RULES: &[(&str, &str)] = &[
     ("majority-of-filled-seats", "five"),
     ("replica-id-survives-abandon", "abandoning"),
@@ -94,10 +94,10 @@ const RULES: &[(&str, &str)] = &[
     ("late-grant-releases-suspended", "resume-late-grant"),
 ];
 
-/// Returns the config whose search catches this mutant, or `None` if no search can (see lab/README.md).
-pub(crate) fn config_for(bug: &str) -> Option<Config> {
-    let &(_, name) = RULES.iter().find(|&&(rule, _)| rule == bug)?;
-    configs().find(|config| config.name == name).cloned()
+/// Returns the configs whose searches must catch this mutant. For some mutants, no search can (see lab/README.md).
+pub(crate) fn configs_for(bug: &str) -> impl Iterator<Item = Config> {
+    let names = RULES.iter().filter(move |&&(rule, _)| rule == bug);
+    names.filter_map(|&(_, name)| configs().find(|config| config.name == name).cloned())
 }
 
 impl Config {
