@@ -435,7 +435,7 @@ async fn fixed_voters_serve_from_their_first_quorum_on(rt: Runtime) {
             .expect("the node runs")
     };
 
-    for locks in [Locks::cluster_size(3), Locks::voters(["a", "b", "c"])] {
+    for locks in [Locks::cluster_size(2), Locks::voters(["a", "b", "c"])] {
         let config = |name| fixed_config().locks(locks.clone()).name(name);
         let voter = crate::start(rt, config("a")).await;
         let seed = voter.local_addr().to_string();

@@ -87,15 +87,15 @@ async fn messages_arrive_in_order(rt: Runtime) {
 
 /// The equivalents of `Send`, `SendTo`, `SendAndWaitReply` and `SendToAndWaitReply` from the Go library alan.
 async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
-    let voter = || config().locks(Locks::cluster_size(3));
-    let first = start(rt, voter()).await;
+    let voter = |name| config().locks(Locks::voters(["a", "b", "c"])).name(name);
+    let first = start(rt, voter("a")).await;
     let others = numbers(&first).without_self();
-    let seeded = || voter().seed(first.local_addr().to_string());
+    let seeded = |name| voter(name).seed(first.local_addr().to_string());
 
     // `Send` waits for a quorum, and then reaches the other members.
     let mut send = Box::pin(others.broadcast(&1));
     assert_eq!(within(rt, SHORT, &mut send).await, None);
-    let second = start(rt, seeded()).await;
+    let second = start(rt, seeded("b")).await;
     let at_second = read(rt, numbers(&second));
     let answers = finish(rt, "a quorum", send).await.expect("sent");
     assert!(
@@ -104,7 +104,7 @@ async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
     );
     assert_eq!(at_second.recv().await, Ok(1));
 
-    let third = start(rt, seeded()).await;
+    let third = start(rt, seeded("c")).await;
     let at_third = read(rt, numbers(&third));
     let nodes = vec![first.clone(), second, third];
     wait_for_members(rt, &nodes).await;
@@ -130,7 +130,7 @@ async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
 /// Without a quorum, broadcasts reach nobody, not even the sender. Messages to a single node don't need a
 /// quorum.
 async fn calls_for_all_fail_without_quorum(rt: Runtime) {
-    let node = start(rt, config().locks(Locks::cluster_size(3))).await;
+    let node = start(rt, config().locks(Locks::cluster_size(2))).await;
     let topic = numbers(&node).timeout(SHORT);
     let messages = read(rt, numbers(&node));
     let no_quorum = Some(MessageError::NoQuorum);
@@ -146,7 +146,7 @@ async fn calls_for_all_fail_without_quorum(rt: Runtime) {
 
     // Once there is a quorum, the pending broadcast is sent, but the failed ones are not.
     let seed = node.local_addr().to_string();
-    let second = start(rt, config().locks(Locks::cluster_size(3)).seed(seed)).await;
+    let second = start(rt, config().locks(Locks::cluster_size(2)).seed(seed)).await;
     let _at_second = read(rt, numbers(&second));
     assert!(finish(rt, "the broadcast", waiting).await.is_ok());
     assert_eq!(messages.recv().await, Ok(5));

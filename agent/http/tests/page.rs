@@ -251,7 +251,7 @@ async fn entities_are_listed_with_their_replicas() {
 async fn only_probes_of_application_stay_ready_without_quorum() {
     let key = SecretKey::generate().expect("random bytes");
     let config = Config::default().key(key).bind("127.0.0.1:0").fast_timings();
-    let config = config.locks(Locks::cluster_size(3));
+    let config = config.locks(Locks::cluster_size(2));
     // The voter that leaves will get no replacement.
     let config = config.tune(|tuning| tuning.leave_wait(Duration::ZERO));
 

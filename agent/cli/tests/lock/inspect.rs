@@ -258,10 +258,15 @@ fn check_reports_each_severity() {
     let second = voter(&folder, "b", Some(&seed));
     events.find(" joined at ");
     assert!(json(&json_events.find("member_joined"))["time_ms"].is_u64());
-    check(&first, (1, "WARNING: "));
+    check(
+        &first,
+        (
+            2,
+            "CRITICAL: refusing to form a cluster: the seeds don't list this node",
+        ),
+    );
 
     let third = voter(&folder, "c", Some(&seed));
-    // If the group has begun without the third voter, it has to wait for earlier leases.
     check(&first, (0, "OK: "));
 
     let members = output(&third, &["members"]);
@@ -386,9 +391,10 @@ fn unknown_key_is_reported() {
         let key = key.to_str().expect("UTF-8");
         let args = [
             &[
-                "--eligible",
-                "--cluster-size",
-                "1",
+                "--voters",
+                name,
+                "--name",
+                name,
                 "--bind",
                 "127.0.0.1:0",
                 "--key-file",
