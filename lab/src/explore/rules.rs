@@ -92,6 +92,30 @@ const RULES: &[(&str, &str)] = &[
     ("renewal-misses-logged-grant", "resume-late-grant"),
     ("suspension-releases", "resume-rival"),
     ("late-grant-releases-suspended", "resume-late-grant"),
+    // These configs vary the ones above, and share a mutant with them.
+    ("grace-left-out", "observers"),
+    ("grace-left-out", "observers-named"),
+    ("lease-outlives-release", "locks-late-copy"),
+    ("grace-left-out", "locks-succession"),
+    ("new-leader-cuts-leases", "resume-election"),
+    ("suspension-releases", "resume-mandate"),
+    ("mandate-never-ends", "resume-takeover"),
+    ("half-is-quorum", "witness-shrinking"),
+    ("takeover-without-wait", "witness-scaling"),
+    ("new-leader-cuts-leases", "standby-lease"),
+    ("release-with-holders", "standby-release"),
+    ("named-seats-change", "standby-scaling"),
+    ("moved-release-is-free", "failover-twice"),
+    ("moved-standby-is-promoted", "failover-standby"),
+    ("moved-record-is-own", "failover-deposed"),
+    ("lease-counts-from-arrival", "pair-grant"),
+    ("vote-twice-in-a-term", "pair-election"),
+    ("grace-left-out", "pair-succession"),
+    ("token-above-ceiling", "pair-ceiling"),
+    ("release-with-holders", "pair-release"),
+    ("named-seats-change", "pair-standby"),
+    ("two-seats-at-once", "pair-shrinking"),
+    ("learner-is-paired", "pair-growth"),
 ];
 
 /// Returns the configs whose searches must catch this mutant. For some mutants, no search can (see lab/README.md).
@@ -110,5 +134,19 @@ impl Config {
         self.second_groups = bug == "bootstrap-over-occupied-log";
         self.delivers_to_earlier = bug == "other-replica-answers";
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// A config that catches no mutant may have stopped reaching the states that it is meant for.
+    #[test]
+    fn each_config_has_a_mutant() {
+        let with_mutant: BTreeSet<_> = RULES.iter().map(|&(_, name)| name).collect();
+        let all: BTreeSet<_> = configs().map(|config| config.name).collect();
+        assert_eq!(with_mutant, all);
     }
 }
