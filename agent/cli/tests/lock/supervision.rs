@@ -208,7 +208,8 @@ fn work_is_stopped_when_wrapper_stays_paused() {
 #[test]
 fn work_is_stopped_when_it_continues_without_its_suspended_wrapper() {
     // dash starts programs with `vfork`. If SIGTSTP stops the child before `exec`, dash itself never stops.
-    let mut run = Run::start("exec bash work");
+    // The default lease leaves 5 s between SIGTERM and SIGKILL, which the watchdog needs on a busy machine.
+    let mut run = Run::start_with(|agent| agent.lock(&["k", "--", "sh", "-c", "exec bash work"]));
     run.signal("TSTP");
     let stat = format!("/proc/{}/stat", run.wrapper.id());
     wait_until("the wrapper is stopped", || {
