@@ -80,6 +80,22 @@ fn node_is_quiet_only_while_nobody_can_have_missed_a_message() {
 }
 
 #[test]
+fn member_gets_no_final_report_while_it_has_not_acknowledged_a_loss() {
+    let mut net = Net::new(3);
+    net.send(0, 1, 1, named(1), ms(300));
+    net.send(0, 2, 2, named(2), ms(300));
+    net.run(ms(100));
+
+    net.loss_permille = 1000;
+    net.send(0, 3, 1, named(3), ms(300));
+    net.run(ms(1000));
+
+    net.act(0, |m, cx| m.send_final_reports(cx, &[id(1), id(2)]));
+    let has_report = [1, 2].map(|peer| net.peers[0].outbox.discard(id(peer)) > 0);
+    assert_eq!(has_report, [false, true]);
+}
+
+#[test]
 fn forgotten_member_is_told_of_a_lost_cast() {
     let mut net = Net::with(2, Config::default().tune(|tuning| tuning.max_members(2_usize)), 1);
     let cast = NewMessage::new(MessageKind::Cast, TOPIC, "");
