@@ -31,4 +31,4 @@ pub(crate) const FRAME_HEADER_LEN: usize = 3;
 /// Maximum length of a frame's body.
 pub(crate) const MAX_FRAME_BODY: usize = MAX_DATAGRAM - HEADER_LEN - TAG_LEN - FRAME_HEADER_LEN;
 /// The oldest and newest protocol versions that this build supports.
-pub const PROTOCOL_VERSIONS: (u8, u8) = (2, 2);
+pub const PROTOCOL_VERSIONS: (u8, u8) = (3, 3);

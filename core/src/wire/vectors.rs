@@ -10,7 +10,7 @@ use core::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/design/wire.md");
 /// The vectors of each release that can run in one cluster with this one.
-const RELEASED: [&str; 1] = [include_str!("released/0.2.md")];
+const RELEASED: [&str; 1] = [include_str!("released/0.3.md")];
 /// The prefixes of the vectors' names. Each family has one test that checks all of its vectors.
 const FAMILIES: [&str; 9] = [
     "kdf",

@@ -13,6 +13,12 @@ const VERSION_0_1: &str = "quorate/1 group=6a62ff455b2dcd98421efd2f128ba16f.0/1 
     write=fe0d66d799477b17c0367bb01cdc3d6a hold_ms=0 ceiling=1799163221442393 leader=host-1 cluster=quorate \
     number=3 seats=6a62ff455b2dcd98421efd2f128ba16f@127.0.0.1:60462 \
     runs=jobs/a%20b,6b3c1660,6645454a295e2,0,+,6b3d0d55;";
+/// Written by version 0.2, with a failed, a removed and an unfinished job.
+const VERSION_0_2: &str = "quorate/1 group=fad8f5678f23f5766b7db30885d26746.0/1 term=1 \
+    write=d847704b4e2dda7cdb9933155883ea8c hold_ms=0 ceiling=1799420677263311 leader=alpha cluster=quorate \
+    number=3 seats=fad8f5678f23f5766b7db30885d26746@127.0.0.1:5000 \
+    runs=jobs/failed,6b3c1660,6649046318d80,0,,;jobs/a%20b,6b3c1660,6649046318d7f,0,+,6b40fb05;\
+    jobs/removed,,6649046318d83,6649046318d83,,;jobs/open,,0,0,,,f6b3c1660;";
 
 /// Starts an agent on a record, checks that it knows the record's job, and returns it with its first token.
 fn open(folder: &Folder, record: &str) -> (Agent, u64) {
@@ -50,6 +56,20 @@ fn record_of_version_0_1_keeps_its_jobs_and_its_ceiling() {
     let (agent, token) = open(&folder, VERSION_0_1);
     assert!(token > 1_799_163_221_442_393, "{token}");
     assert!(!agent.has_printed("tokens restart"));
+}
+
+#[test]
+fn record_of_version_0_2_keeps_its_jobs_and_its_ceiling() {
+    let folder = Folder::new();
+    let (agent, token) = open(&folder, VERSION_0_2);
+    assert!(token > 1_799_420_677_263_311, "{token}");
+
+    let jobs = agent.request("GET", "/v1/jobs", "");
+    assert!(
+        jobs.contains("jobs/failed") && jobs.contains("jobs/open"),
+        "{jobs}"
+    );
+    assert!(!jobs.contains("jobs/removed"), "{jobs}");
 }
 
 #[test]

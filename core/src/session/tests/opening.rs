@@ -23,7 +23,7 @@ fn dial_opens_session_for_both_processes() {
         panic!("{:?}", net.sides[A].events)
     };
     assert_eq!((peer, addr, observed, initiator), (b, addr_b, Some(addr_a), true));
-    assert_eq!((replaced_session, version), (false, 2));
+    assert_eq!((replaced_session, version), (false, 3));
     assert!(matches!(
         net.sides[B].events[..],
         [SessionEvent::Up { peer, addr, observed: None, initiator: false, .. }] if peer == a && addr == addr_a
