@@ -215,7 +215,7 @@ impl WitnessCalls {
         };
 
         // A leader may yet adopt a moved record, but a write would remove the mark.
-        let is_first_wait = record.group.is_none() && !record.hold.is_zero() && !record.is_moved;
+        let is_first_wait = witness.is_vacant() && !record.hold.is_zero() && !view.has_sighting();
         if !is_first_wait || self.has_sent_shorter_wait {
             return false;
         }

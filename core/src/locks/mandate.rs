@@ -28,8 +28,8 @@ pub enum Purpose {
     /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been
     /// deleted while leases were still running, so the first group waits out this record like any other.
     Fill,
-    /// **SAFETY (empty witness)** Replaces a record of no group with one whose `hold` is the rest of the
-    /// wait, so that the next process need not restart the wait.
+    /// **SAFETY (empty witness)** Replaces a [vacant](WitnessState::is_vacant) record with one of no group,
+    /// whose `hold` is the rest of the wait, so that the next process need not restart the wait.
     ShortenWait,
     /// Gives the leader a new mandate, and names no standby.
     Renew,
@@ -125,6 +125,8 @@ struct Seen {
     text: String,
     /// When this process first learned of the record. The witness stored it before then.
     arrived: Instant,
+    /// Whether the stored record has no group, or is a release.
+    is_vacant: bool,
     /// This leader's progress towards writing over the record, if the record has moved.
     adoption: Option<Adoption>,
 }
@@ -244,6 +246,12 @@ impl WitnessState {
     /// Returns whether the last [`record`](Self::record) is marked as moved.
     pub(crate) fn has_moved(&self) -> bool {
         self.record().is_some_and(|record| record.is_moved)
+    }
+
+    /// Returns whether the last [`record`](Self::record) has no group or is a release, so that no leader had a
+    /// mandate under it.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.seen().is_some_and(|seen| seen.is_vacant)
     }
 
     fn seen(&self) -> Option<&Seen> {
@@ -457,6 +465,8 @@ impl WitnessState {
             return;
         };
 
+        let is_vacant = record.is_vacant();
+
         // SAFETY (moved): a lost write may have removed the standby's name, or given some leader a mandate.
         if record.is_moved {
             record.standby = None;
@@ -467,6 +477,7 @@ impl WitnessState {
             record,
             text: text.into(),
             arrived: now,
+            is_vacant,
             adoption: None,
         }));
     }
@@ -539,13 +550,21 @@ impl WitnessState {
         let ceiling = limits
             .tokens_per_write
             .ceiling(claim.token, claim.grants, signature.wall);
+
+        // SAFETY (ceiling): this write removes the mark, so the takeover will not know that it has to skip tokens.
+        let lowest_ceiling = if purpose == Purpose::ShortenWait {
+            self.takeover_floor()
+        } else {
+            self.ceiling()
+        };
+
         let record = WitnessRecord {
             group: claim.group,
             term: claim.term,
             nonce: signature.nonce,
             number: signature.number,
             hold,
-            ceiling: ceiling.max(self.ceiling()),
+            ceiling: ceiling.max(lowest_ceiling),
             leader: WitnessRecord::printable(signature.name),
             cluster_name: WitnessRecord::printable(signature.cluster_name),
             seats: signature.seats.into(),
@@ -617,6 +636,7 @@ impl WitnessState {
 
         self.content = Content::Record(Box::new(Seen {
             text: record.to_string(),
+            is_vacant: record.is_vacant(),
             record,
             arrived: now,
             adoption: None,

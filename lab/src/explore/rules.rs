@@ -77,6 +77,7 @@ const RULES: &[(&str, &str)] = &[
     ("promoted-despite-vote", "standby-election"),
     ("later-replica-promoted", "standby-abandoned"),
     ("moved-release-is-free", "failover-start"),
+    ("shortened-wait-forgets-the-move", "failover-shortened"),
     ("moved-standby-is-promoted", "failover-removed"),
     ("moved-unused-group-is-free", "failover-unused"),
     ("moved-record-is-own", "failover-takeover"),

@@ -120,6 +120,11 @@ impl WitnessRecord {
         text
     }
 
+    /// Returns whether the record has no group, or is a release.
+    pub const fn is_vacant(&self) -> bool {
+        self.group.is_none() || self.hold.is_zero()
+    }
+
     pub(crate) fn version(&self) -> RecordVersion {
         RecordVersion::new(self.group, self.number)
     }

@@ -501,3 +501,24 @@ fn tokens_rise_after_lost_restarts_while_the_clock_is_behind() {
     next.write(WAIT, Purpose::TakeOver);
     assert!(next.lock(WAIT).unwrap().0.0 > ceiling(&lost));
 }
+
+#[test]
+fn shortened_wait_for_a_moved_release_skips_tokens_and_keeps_the_jobs() {
+    let (mut first, _) = leader();
+    let running = first.write(WAIT, Purpose::Renew);
+    let released = first.write(WAIT, Purpose::Release);
+
+    let runs = "jobs/bill,6b3c1660,1000,0,,;";
+    let mut leaving = Process::new(2, 10);
+    leaving.read(0, Some(&moved(&alloc::format!("{released} runs={runs}"))));
+    let text = leaving.write(4_040, Purpose::ShortenWait);
+
+    let record = WitnessRecord::parse(&text).unwrap();
+    assert_eq!((record.group, record.hold), (None, Duration::from_secs(6)));
+    assert_eq!(record.ceiling, ceiling(&released) + 10_000_000);
+    assert_eq!(record.runs().count(), 1);
+
+    // Its leader may still adopt any other record.
+    leaving.read(5_000, Some(&moved(&running)));
+    assert_eq!(leaving.send(9_000, Purpose::ShortenWait), None);
+}

@@ -201,7 +201,7 @@ impl Service {
                 token: self.raft.floor(),
                 grants: 0,
             },
-            Purpose::ShortenWait if self.witness.record()?.group.is_none() => Claim {
+            Purpose::ShortenWait if self.witness.is_vacant() => Claim {
                 group: None,
                 term: 0,
                 standby: None,

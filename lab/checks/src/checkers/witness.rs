@@ -214,7 +214,7 @@ impl Witness {
         }
 
         // The mandate may have arrived with the input that sends this write.
-        if is_moved && kind == WriteKind::Update {
+        if is_moved && kind == WriteKind::Update && record.group.is_some() {
             let left = process.node().and_then(|node| node.locks().mandate_left(local));
             check!(
                 AdoptionNeedsMandate,
@@ -424,6 +424,17 @@ fn check_write(
             TakeoverRaisesCeiling,
             new.ceiling > old.ceiling,
             "begins a group below the ceiling"
+        )?;
+    } else if old.is_moved && new.group.is_none() {
+        check!(
+            RenewalKeepsGroupAndTerm,
+            old.is_vacant(),
+            "saves its wait in place of a running group's record",
+        )?;
+        check!(
+            TakeoverRaisesCeiling,
+            u128::from(new.ceiling - old.ceiling) >= hold.as_micros(),
+            "removes the mark without skipping the tokens of lost writes"
         )?;
     } else if !old.is_moved {
         check!(

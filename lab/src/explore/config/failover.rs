@@ -6,7 +6,7 @@ use super::ScriptStep::{
 };
 use super::standby::{named, second_seat, two_seats};
 use super::witness::{WITNESS, one_seat, three_seats};
-use quorate_core::locks::Purpose::{NameStandby, Promote, Release, Renew, TakeOver};
+use quorate_core::locks::Purpose::{NameStandby, Promote, Release, Renew, ShortenWait, TakeOver};
 use quorate_core::locks::RoomLimits;
 
 /// Common bounds: one failover, and a `max_ttl` of one tick.
@@ -25,6 +25,15 @@ pub(super) const ALL: &[Config] = &[
         writes: 2,
         locks: 2,
         ticks: 1,
+        ..FAILOVER
+    },
+    Config {
+        name: "failover-shortened",
+        about: "a failover undoes the start of a group, a process shortens the wait, and a process takes over",
+        purposes: &[ShortenWait, Renew, TakeOver],
+        writes: 3,
+        locks: 1,
+        ticks: 2,
         ..FAILOVER
     },
     Config {

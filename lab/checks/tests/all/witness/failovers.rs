@@ -226,3 +226,60 @@ fn takeover_is_on_time_when_witness_fails_every_five_seconds() {
         }
     }
 }
+
+/// Postgres marks a release after a restart, like this failover that loses nothing.
+#[test]
+fn waits_of_short_lived_replicas_add_up_after_a_release_has_moved() {
+    for seed in SEEDS {
+        for count in [1, 3] {
+            let (mut sim, old) = start_serving(seed, 1);
+            let before = hold(&mut sim, old[0]);
+            sim.release(old[0], before.id).unwrap();
+            leave(&mut sim, &old);
+            sim.run_for(secs(2));
+            failover(1, 1).run(&mut sim, WitnessFault::Error, |_| ());
+
+            let began = sim.now();
+            for _ in 0..2 {
+                let nodes = start(&mut sim, count);
+                sim.run_for(secs(12));
+                leave(&mut sim, &nodes);
+                assert!(sim.run_until(ms(500), |sim| sim.apps().count() == 0));
+            }
+
+            let last = start(&mut sim, count)[0];
+            let after = compete(&mut sim, last, secs(10));
+            assert!(after.at - began >= MAX_TTL, "seed {seed}, {count}");
+            assert!(after.token > before.token, "seed {seed}, {count}");
+        }
+    }
+}
+
+#[test]
+fn leaving_voter_leaves_a_moved_record_to_the_leader_that_it_hears() {
+    for seed in SEEDS {
+        let (mut sim, old) = start_serving(seed, 1);
+        leave(&mut sim, &old);
+        sim.run_for(secs(2));
+
+        let (kept, follower) = failover(12, 1).run(&mut sim, WitnessFault::Error, |sim| {
+            let nodes = start(sim, 3);
+            compete(sim, nodes[0], RECOVERY_BOUND);
+            sim.run_for(secs(8));
+            let voters = seats(sim);
+            cut_from_witness(sim, voters[0], secs(12));
+            cut_from_witness(sim, voters[1], secs(12));
+            (hold(sim, voters[0]), voters[2])
+        });
+
+        // The only voter that reaches the witness reads the moved release, and leaves.
+        assert!(
+            sim.run_until(secs(5), |sim| moves(sim, follower) > 0),
+            "seed {seed}"
+        );
+        sim.run_for(ms(1_100));
+        leave(&mut sim, &[follower]);
+        sim.run_for(MAX_TTL * 2);
+        assert!(sim.is_held(kept), "seed {seed}");
+    }
+}
