@@ -260,7 +260,8 @@ config! {
     max_ttl: Duration = secs(30),
     /// Maximum drift of this node's clock, in thousandths (10 is 1 %). 1 to 100, default 10. Locks are
     /// exclusive only while every node's clock stays within its bound. On Linux, NTP does not affect the
-    /// clock that quorate's runtimes use.
+    /// clock that quorate's runtimes use. A node allows for more drift while
+    /// [its wall clock disagrees](crate::ConsensusProblem::ClockDrifts) with that clock.
     drift_permille: u16 = 10,
 
     /// Lease duration for lock requests that do not set one, 1 s to `max_ttl`. Default `None`, which means

@@ -5,24 +5,26 @@
 //! module only dials seeds. Reconnecting to failed members is up to `membership`.
 
 mod listing;
+mod source;
 #[cfg(test)]
 mod tests;
 mod virtual_seeds;
 
-use crate::base::{Backoff, Duration, Instant, NodeId, Usage, canonical, earliest, is_shareable};
-use crate::config::{Config, LockMode, Seed};
+use crate::base::{Backoff, Duration, Instant, NodeId, Usage, earliest};
+use crate::config::{Config, LockMode, Role, Seed};
 use crate::context::Context;
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::status::NotReady;
 use alloc::collections::{BTreeMap, VecDeque, btree_map::Entry};
 use alloc::format;
-use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
+use listing::FailedVoters;
+use source::{ANSWERS_PER_LIST, Lookup, Source, usable_addrs};
 use virtual_seeds::VirtualSeeds;
 
-pub(crate) use listing::Listing;
+pub(crate) use listing::{Answers, Listing};
 
 /// Maximum number of addresses used from one answer.
 const MAX_ANSWER: usize = 256;
@@ -35,71 +37,42 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(10);
 /// While the node has no members, the interval between dials and the initial interval between DNS lookups.
 /// The lookup interval doubles from there.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between lookups, and between dials, while the seeds keep a group from starting.
+/// The interval between lookups, and between dials, while the seeds keep a group from starting. Also the
+/// interval between the lookups that confirm that an address is gone.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an address is assumed to belong to the process that answered there.
 const ANSWER_TTL: Duration = Duration::from_secs(600);
 /// How long an address is assumed to belong to this node.
 const OWN_TTL: Duration = Duration::from_secs(30);
 
-/// One entry of `Config::seeds`.
-#[derive(Debug)]
-struct Source {
-    seed: Seed,
-    /// Addresses from the latest non-empty answer. A failed lookup leaves them unchanged.
-    addrs: Vec<SocketAddr>,
-    /// The lookup that produced `addrs`. Answers to earlier lookups are out of date.
-    answered: Option<ResolveId>,
-    /// The newest lookup, until it is answered or reported as slow.
-    pending: Option<Lookup>,
-    /// Why the most recent failed lookup failed.
-    failure: Option<String>,
-}
-
-impl Source {
-    fn new(seed: Seed) -> Self {
-        // A literal address needs no lookup.
-        let addrs = match seed {
-            Seed::Addr(addr) => alloc::vec![addr],
-            Seed::Name { .. } => Vec::new(),
-        };
-
-        Self {
-            seed,
-            addrs,
-            answered: None,
-            pending: None,
-            failure: None,
-        }
-    }
-
-    /// Returns whether the first lookup is still holding up readiness.
-    const fn is_untried(&self) -> bool {
-        self.addrs.is_empty() && self.failure.is_none()
-    }
-
-    /// Records and reports a lookup that has produced no address.
-    fn fail(&mut self, cx: &mut Context<'_>, reason: String) {
-        if let Seed::Name { host, .. } = &self.seed {
-            cx.emit(ClusterEvent::ResolveFailed {
-                host: host.clone(),
-                reason: reason.clone(),
-            });
-        }
-        self.failure = Some(reason);
-    }
-}
-
-/// A DNS lookup that the adapter has yet to answer.
-#[derive(Clone, Copy, Debug)]
-struct Lookup {
-    id: ResolveId,
-    deadline: Instant,
-}
-
 /// Returns whether a seed currently resolves to this address.
 fn is_named(sources: &[Source], addr: &SocketAddr) -> bool {
-    sources.iter().any(|source| source.addrs.contains(addr))
+    sources.iter().any(|source| source.names(addr))
+}
+
+/// Returns whether this node compares its seeds with its members before it helps to start a group.
+pub(crate) fn counts_voters(config: &Config) -> bool {
+    config.role == Role::Eligible && matches!(config.locks.mode(), LockMode::ClusterSize | LockMode::Voters)
+}
+
+/// Returns for how many answers an address is kept. A node that only dials its seeds needs just the last one.
+fn memory(config: &Config) -> u8 {
+    if counts_voters(config) {
+        ANSWERS_PER_LIST
+    } else {
+        1
+    }
+}
+
+/// What a node needs its seeds for, besides finding members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// Nothing: the node has a leader, or never counts the voters.
+    None,
+    /// The node may have to start a group.
+    Listing,
+    /// A new group is waiting for more answers, or for a silent address.
+    Urgent,
 }
 
 /// What we know about one seed address.
@@ -143,8 +116,10 @@ pub(crate) struct Discovery {
     ready_at: Option<Instant>,
     started: Instant,
     ready: bool,
-    /// Whether a new group is waiting for a better answer, or for a silent address.
-    is_urgent: bool,
+    need: Need,
+    /// The `cluster_size`, or the number of `voters`.
+    fixed_voters: usize,
+    failed_voters: FailedVoters,
     rng: Rng,
 }
 
@@ -178,7 +153,9 @@ impl Discovery {
             ready_at,
             started: now,
             ready: false,
-            is_urgent: false,
+            need: Need::None,
+            fixed_voters: config.locks.fixed_voters(),
+            failed_voters: FailedVoters::default(),
             rng,
         };
         this.refresh(config, now);
@@ -222,14 +199,21 @@ impl Discovery {
         self.dial_new(config, now);
     }
 
-    /// Sets whether a new group is waiting for the seeds, in which case they are retried every second.
-    pub(crate) fn set_urgent(&mut self, now: Instant, is_urgent: bool) {
-        self.is_urgent = is_urgent;
+    /// Sets what the node needs its seeds for. While that is urgent, they are retried every second.
+    pub(crate) fn set_need(&mut self, now: Instant, need: Need) {
+        // The answers from while the node had a leader are minutes old, and may lack a new voter.
+        if self.need == Need::None && need != Need::None {
+            for source in &mut self.sources {
+                source.recent_answers = 0;
+            }
+        }
+
+        self.need = need;
         self.keep_urgent_pace(now);
     }
 
     fn keep_urgent_pace(&mut self, now: Instant) {
-        if self.is_urgent {
+        if self.need == Need::Urgent {
             self.refresh_at = earliest(self.refresh_at, Some(now + URGENT_INTERVAL));
             self.heal_at = self.heal_at.min(now + URGENT_INTERVAL);
         }
@@ -257,8 +241,12 @@ impl Discovery {
             Err(error) => source.fail(cx, error.into()),
             Ok(addrs) if addrs.is_empty() => source.fail(cx, "no usable address found".into()),
             Ok(addrs) => {
-                source.addrs = addrs;
-                source.answered = Some(id);
+                source.record(id, &addrs, memory(cx.config));
+
+                // At the routine pace, a replaced voter's address would linger for minutes.
+                if source.is_dropping_addr() && self.refresh_at.is_some() {
+                    self.refresh_at = earliest(self.refresh_at, Some(cx.now + URGENT_INTERVAL));
+                }
                 self.dial_new(cx.config, cx.now);
             }
         }
@@ -268,18 +256,20 @@ impl Discovery {
     fn dial_new(&mut self, config: &Config, now: Instant) {
         // Drop addresses that are no longer in an answer. This bounds the map by the size of the answers.
         let named = |addr: &SocketAddr| is_named(&self.sources, addr);
+        self.failed_voters
+            .forget(|addr| self.contacts.contains_key(addr) && !named(addr));
         self.contacts.retain(|addr, contact| {
             let has_expired = matches!(contact, SeedState::Own(until) if *until <= now);
             named(addr) && !has_expired
         });
         self.virtual_seeds.retain(named);
 
-        for addr in self.sources.iter().flat_map(|source| &source.addrs) {
+        for addr in self.sources.iter().flat_map(Source::addrs) {
             if self.contacts.len() >= config.tuning.max_candidates {
                 break;
             }
-            if let Entry::Vacant(entry) = self.contacts.entry(*addr) {
-                self.dials.push_back(*addr);
+            if let Entry::Vacant(entry) = self.contacts.entry(addr) {
+                self.dials.push_back(addr);
                 entry.insert(SeedState::Dialing);
             }
         }
@@ -437,7 +427,7 @@ impl Discovery {
                     ..
                 }
             );
-            if self.is_urgent && is_unanswered && !is_live(None, addr) {
+            if self.need == Need::Urgent && is_unanswered && !is_live(None, addr) {
                 self.dials.push_back(addr);
                 continue;
             }
@@ -522,7 +512,7 @@ impl Discovery {
         for source in &self.sources {
             if let Seed::Name { host, .. } = &source.seed
                 && let Some(reason) = &source.failure
-                && source.addrs.is_empty()
+                && !source.has_resolved()
             {
                 return Some(NotReady::NotResolved {
                     host: host.clone(),
@@ -583,13 +573,14 @@ impl Discovery {
     }
 
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let answer = self.sources.iter().map(|source| source.addrs.len()).max();
+        let answer = self.sources.iter().map(|source| source.addrs().len()).max();
         usage.row(
             "seed addresses",
             self.contacts.len(),
             config.tuning.max_candidates,
         );
-        usage.row("worst addresses of a seed", answer.unwrap_or(0), MAX_ANSWER);
+        let max_addrs = MAX_ANSWER * usize::from(memory(config));
+        usage.row("worst addresses of a seed", answer.unwrap_or(0), max_addrs);
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -603,21 +594,4 @@ impl Discovery {
 
         earliest(earliest(resolve, self.ready_at), earliest(self.refresh_at, heal))
     }
-}
-
-/// Returns the distinct addresses in a DNS answer that can be dialled, up to [`MAX_ANSWER`].
-fn usable_addrs(answer: &[SocketAddr], seed_port: u16) -> Vec<SocketAddr> {
-    let mut usable = Vec::new();
-    for addr in answer {
-        let port = if addr.port() == 0 { seed_port } else { addr.port() };
-        let addr = canonical(SocketAddr::new(addr.ip(), port));
-        if is_shareable(addr.ip()) {
-            usable.push(addr);
-        }
-    }
-
-    usable.sort_unstable();
-    usable.dedup();
-    usable.truncate(MAX_ANSWER);
-    usable
 }

@@ -33,7 +33,7 @@ use crate::config::{Config, LockMode, Role};
 use crate::context::{BadFrame, Context};
 use crate::crypto::{Rng, Stream};
 use crate::event::LeaveReason;
-use crate::locks::{Actions, LockLimits, Service, is_readable};
+use crate::locks::{Actions, Drift, LockLimits, Service, is_readable};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, Term, codec};
 use crate::stats::DropReason;
 use crate::status::{ConsensusStatus, Member};
@@ -136,6 +136,7 @@ impl Wakeup {
 #[derive(Debug)]
 pub(crate) struct Participant {
     locks: Service,
+    drift: Drift,
     started: Instant,
     rng: Rng,
     cluster: ClusterView,
@@ -166,6 +167,7 @@ impl Participant {
 
         Self {
             locks: Service::new(raft, limits, now, wall),
+            drift: Drift::new(config.drift_permille, now, wall),
             started: now,
             rng: Rng::new(seed, Stream::Consensus),
             cluster: ClusterView::default(),
@@ -185,8 +187,15 @@ impl Participant {
     }
 
     /// Sets the wall clock's reading at `now`.
-    pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
+    pub(crate) fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.locks.set_wall(now, wall);
+
+        self.drift.compare(now, wall);
+        let drift_permille = self.drift.permille();
+        if drift_permille != self.locks.limits().drift_permille {
+            self.locks.set_drift(now, drift_permille);
+            self.calls.client.set_drift(drift_permille);
+        }
     }
 
     /// Handles a newly opened session with a peer.
@@ -593,6 +602,7 @@ impl Participant {
             client: &self.calls.client,
             witness: &self.witness,
             reports: &self.reports,
+            drift: &self.drift,
         };
         status::status(view!(self, now, config), &sources, describe)
     }

@@ -405,9 +405,10 @@ impl Membership {
         self.table.at(canonical(addr))
     }
 
-    /// Returns whether `peer` is a member, or any member has this address.
-    pub(crate) fn is_live(&self, peer: Option<NodeId>, addr: SocketAddr) -> bool {
-        self.member_at(addr).is_some() || peer.is_some_and(|peer| self.get(peer).is_some())
+    /// Returns the member that has this address, or else `peer`, which has answered there, if it is a member.
+    pub(crate) fn member_behind(&self, peer: Option<NodeId>, addr: SocketAddr) -> Option<NodeId> {
+        self.member_at(addr)
+            .or(peer.filter(|&peer| self.get(peer).is_some()))
     }
 
     /// Returns the number of live voters, including suspects and, if it is a voter, this node.

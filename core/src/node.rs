@@ -381,7 +381,7 @@ impl Node {
         });
         self.discovery
             .handle_timeout(context!(self, now), self.alone, |peer, addr| {
-                membership.is_live(peer, addr)
+                membership.member_behind(peer, addr).is_some()
             });
     }
 
@@ -399,7 +399,10 @@ impl Node {
 
     /// Sets the wall clock at `now`. Call this before each [`Node::handle_timeout`], so that the node follows
     /// clock adjustments. Between calls, the node extrapolates the wall clock from the monotonic clock.
-    pub const fn set_wall(&mut self, now: Instant, wall: WallTime) {
+    ///
+    /// The node also compares the two clocks' rates, so read both at the same moment. See
+    /// [`ConsensusProblem::ClockDrifts`](crate::ConsensusProblem::ClockDrifts).
+    pub fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.participant.set_wall(now, wall);
     }
 

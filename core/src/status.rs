@@ -575,6 +575,27 @@ pub enum ConsensusProblem {
         /// The `cluster_size`.
         allowed: usize,
     },
+    /// This node refuses to form a cluster because of [`BootstrapRefusal::UnresolvedSeed`].
+    #[error(
+        "refusing to form a cluster: seed {host} doesn't resolve, so all {needed} eligible nodes must be \
+         present (have {seen}); start the others, repair DNS, or remove that seed"
+    )]
+    #[non_exhaustive]
+    UnresolvedSeed {
+        /// The seed's host name.
+        host: String,
+        /// Number of voters present, including this node.
+        seen: usize,
+        /// The `cluster_size`.
+        needed: usize,
+    },
+    /// The wall clocks of the voters that could form a cluster differ by more than 5 s, and no majority of
+    /// them agrees. Fencing tokens begin at these clocks, so the voters wait up to `max_ttl` for another one.
+    #[error(
+        "the eligible nodes' clocks differ by more than 5 s, so they wait up to max_ttl for another node to \
+         tell which is right; synchronize the clocks"
+    )]
+    ClocksDiffer,
     /// The voters are forming a cluster or electing a coordinator.
     #[error("electing a coordinator")]
     InProgress,
@@ -662,13 +683,28 @@ pub enum ConsensusProblem {
         /// Maximum number of live voters.
         allowed: usize,
     },
+    /// This node's monotonic clock and its wall clock run apart by more than `drift_permille`. One of them is
+    /// off, so the node allows for that much more drift, until ten minutes after they agree again. Its leases
+    /// are shorter meanwhile, and its waits longer. The cluster still grants locks.
+    ///
+    /// The node notices this within about 2 s. It takes a difference above 25 % for a step of the wall clock.
+    #[error(
+        "this machine's monotonic clock and its wall clock run apart by more than drift_permille, so leases \
+         allow for {:.1} % of drift; check the clock source, unless NTP is correcting a large offset",
+        f32::from(*.drift_permille) / 10.0
+    )]
+    #[non_exhaustive]
+    ClockDrifts {
+        /// The drift that the node now allows for, in thousandths.
+        drift_permille: u16,
+    },
 }
 
 impl ConsensusProblem {
     /// Returns whether this problem stops the cluster from granting locks.
     pub const fn blocks_locks(&self) -> bool {
         match self {
-            Self::SurplusVoters { .. } | Self::WitnessCopied { .. } => false,
+            Self::SurplusVoters { .. } | Self::WitnessCopied { .. } | Self::ClockDrifts { .. } => false,
             Self::WitnessFails { locks_lost_in, .. } => matches!(locks_lost_in, Some(left) if left.is_zero()),
             _ => true,
         }
@@ -734,11 +770,11 @@ pub enum BootstrapRefusal {
         /// The `cluster_size`.
         allowed: usize,
     },
-    /// With `cluster_size`, the seeds don't list this node, so they may also miss voters behind a partition.
-    /// Such a node forms a cluster only if all voters are present.
+    /// With `cluster_size`, the seeds miss a voter that is present, so they may also miss voters behind a
+    /// partition. A node need not list itself if it lists all the others.
     #[error(
-        "the seeds don't list this node, so all {needed} eligible nodes must be present (have {seen}); start \
-         the others, or use seeds that list all of them"
+        "the seeds don't list all eligible nodes, so all {needed} must be present (have {seen}); start the \
+         others, or use seeds that list all of them"
     )]
     #[non_exhaustive]
     NotListed {
@@ -746,6 +782,33 @@ pub enum BootstrapRefusal {
         seen: usize,
         /// The `cluster_size`.
         needed: usize,
+    },
+    /// With `cluster_size`, a seed doesn't resolve, so it may stand for any number of voters behind a
+    /// partition. [`ConsensusProblem::UnresolvedSeed`] has its name.
+    ///
+    /// It counts as just one voter if there are at least `cluster_size` seeds, and each of the others names
+    /// one host.
+    #[error(
+        "a seed doesn't resolve, so all {needed} eligible nodes must be present (have {seen}); start the \
+         others, or repair DNS"
+    )]
+    #[non_exhaustive]
+    UnresolvedSeed {
+        /// Number of voters present, including this node.
+        seen: usize,
+        /// The `cluster_size`.
+        needed: usize,
+    },
+    /// With `voters`, a voter has fallen silent without a goodbye, and another process has its name. While the
+    /// seeds list the silent address, a cluster forms only if all voters are present.
+    #[error(
+        "node {id} may be running behind a partition, and another process has its name, so all voters must be \
+         present; start the others, or stop that node and remove its address from the seeds or from DNS"
+    )]
+    #[non_exhaustive]
+    NameUsedTwice {
+        /// The id of the silent voter.
+        id: NodeId,
     },
     /// A voter of this cluster has different settings, or no common protocol version.
     #[error(

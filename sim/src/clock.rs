@@ -18,6 +18,9 @@ pub struct Clock {
     rate: u64,
     /// Error of the wall clock, in microseconds.
     wall_error: i64,
+    /// Drift of the wall clock in parts per million, and the true time at which it began.
+    slew_ppm: i32,
+    slewed_since: Instant,
 }
 
 impl Default for Clock {
@@ -27,6 +30,8 @@ impl Default for Clock {
             reading: Instant::ZERO,
             rate: TRUE_RATE,
             wall_error: 0,
+            slew_ppm: 0,
+            slewed_since: Instant::ZERO,
         }
     }
 }
@@ -81,7 +86,17 @@ impl Clock {
     #[inline]
     pub const fn wall(&self, now: Instant) -> WallTime {
         let micros = WALL_ORIGIN + now.as_nanos() / 1_000;
-        WallTime::from_unix_micros(micros.saturating_add_signed(self.wall_error))
+        let slewed_millis = now.saturating_since(self.slewed_since).as_nanos() as u64 / 1_000_000;
+        let slewed = slewed_millis.cast_signed() * self.slew_ppm as i64 / 1_000;
+        WallTime::from_unix_micros(micros.saturating_add_signed(self.wall_error + slewed))
+    }
+
+    /// Makes the wall clock drift by `ppm` parts per million. A change discards the drift so far.
+    pub(crate) const fn set_slew(&mut self, now: Instant, ppm: i32) {
+        if ppm != self.slew_ppm {
+            self.slew_ppm = ppm;
+            self.slewed_since = now;
+        }
     }
 
     pub(crate) const fn set_wall_error(&mut self, micros: i64) {

@@ -432,7 +432,7 @@ pub enum FaultKind {
         /// The host.
         host: Host,
     },
-    /// Makes a host's steady clock run fast or slow.
+    /// Makes a host's steady clock run fast or slow. Its wall clock stays right, as it does under NTP.
     Drift {
         /// The host.
         host: Host,
@@ -457,6 +457,14 @@ pub enum FaultKind {
         host: Host,
         /// Offset in milliseconds, at most 366 days. A negative value sets the clock back.
         by_ms: i64,
+    },
+    /// Makes a host's wall clock run fast or slow, as a time daemon does while it corrects an offset. The steady
+    /// clock keeps its rate. When the fault ends, the wall clock is set right.
+    Slew {
+        /// The host.
+        host: Host,
+        /// Drift in parts per million, -500,000 to 500,000. A negative value makes the clock slow.
+        ppm: i32,
     },
     /// Makes name resolution fail.
     Dns {
@@ -520,6 +528,7 @@ impl FaultKind {
         "jump",
         "freeze",
         "wall",
+        "slew",
         "dns",
         "witness",
         "witness-failover",
@@ -528,9 +537,9 @@ impl FaultKind {
     ];
 
     /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a
-    /// process with different settings, a deleted or copied record, or a running process that changes its
-    /// address. An attacker who replays datagrams from its own address also counts, because peers can come to
-    /// use that address for a process.
+    /// slewed wall clock, a process with different settings, a deleted or copied record, or a running process
+    /// that changes its address. An attacker who replays datagrams from its own address also counts, because
+    /// peers can come to use that address for a process.
     ///
     /// Only one drawn schedule in eight has such faults, and the checkers then skip all timing rules.
     pub const fn is_exotic(&self) -> bool {
@@ -539,6 +548,7 @@ impl FaultKind {
             Self::Replay { spoofed, .. } => !spoofed,
             Self::Jump { .. }
             | Self::Freeze { .. }
+            | Self::Slew { .. }
             | Self::Stranger { .. }
             | Self::DeleteRecord
             | Self::Witness {
@@ -587,6 +597,7 @@ impl FaultKind {
             Self::Jump { .. } => "jump",
             Self::Freeze { .. } => "freeze",
             Self::Wall { .. } => "wall",
+            Self::Slew { .. } => "slew",
             Self::Dns { .. } => "dns",
             Self::Witness { .. } => "witness",
             Self::WitnessFailover => "witness-failover",

@@ -320,7 +320,8 @@ fn listing(seeds: &[SocketAddr], own_addr: Option<SocketAddr>, dialed_self: &[So
     for &own in dialed_self {
         rig.discovery.dialed_self(at(1), own);
     }
-    rig.discovery.listing(own_addr, |_, other| other == addr(2))
+    rig.discovery
+        .listing(own_addr, |_, other| (other == addr(2)).then_some(NodeId::MIN))
 }
 
 fn ipv6(last: u16) -> SocketAddr {
@@ -391,7 +392,8 @@ fn urgent_seeds_are_resolved_and_dialled_every_second() {
         for addr in answer {
             rig.with(before, |d, cx| d.dial_failed(cx, addr, silent(addr)));
         }
-        rig.discovery.set_urgent(before, second < 20);
+        let need = if second < 20 { Need::Urgent } else { Need::None };
+        rig.discovery.set_need(before, need);
         rig.with(at(second * 1000), |d, cx| {
             d.handle_timeout(cx, false, |_, _| false)
         });

@@ -7,7 +7,7 @@ use super::gossip::{AgedSighting, AnnouncedLog, Announcement, Sighting};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime};
 use crate::config::{Config, Locks, Role};
 use crate::context::Context;
-use crate::discovery::Listing;
+use crate::discovery::{Answers, Listing};
 use crate::locks::WitnessRecord;
 use crate::outbox::Outbox;
 use crate::raft::{Command, Entry, Envelope, Index, Message, Position, Replica};
@@ -156,8 +156,12 @@ impl Tested {
         state.cluster.ready = true;
         state.cluster.voters = 1;
         state.cluster.listing = Some(Listing {
+            answers: Answers::Complete,
             is_listed: true,
+            members: (1..=15).map(node).collect(),
             silent: Vec::new(),
+            unresolved_hosts: 0,
+            failed_voters: Vec::new(),
         });
         Self { config, state }
     }

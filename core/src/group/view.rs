@@ -21,7 +21,7 @@ pub(crate) struct ClusterView {
     pub(crate) ready: bool,
     /// Number of voters present, including this node.
     pub(crate) voters: usize,
-    /// What the seeds list, if this node is one of `cluster_size` voters and has no leader.
+    /// What the seeds list, if this node is a voter of a group with fixed seats, and has no leader.
     pub(crate) listing: Option<Listing>,
     /// One of this cluster's quarantined voters, if there are any.
     pub(crate) quarantined: Option<NodeId>,

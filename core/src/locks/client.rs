@@ -63,9 +63,14 @@ impl Client {
             max_ttl: limits.max_ttl,
             ..Self::default()
         };
-        client.leases.set_drift(limits.drift_permille);
+        client.set_drift(limits.drift_permille);
         client.records.set_room(limits.room_for_runs() as usize);
         client
+    }
+
+    /// Sets the drift that leases allow for from their next grant or renewal on.
+    pub(crate) const fn set_drift(&mut self, drift_permille: u16) {
+        self.leases.set_drift(drift_permille);
     }
 
     /// Sets the leader that receives the calls, or `None` if it is unknown.

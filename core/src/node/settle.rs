@@ -7,7 +7,7 @@ use super::{Node, State, context};
 use crate::base::{Instant, NodeId};
 use crate::config::{LockMode, Role};
 use crate::context::Context;
-use crate::discovery::Listing;
+use crate::discovery::{Need, counts_voters};
 use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
@@ -30,17 +30,29 @@ impl Node {
         }
         self.update_quorum(now);
 
+        // A voter that has no leader may have to start a group of fixed seats.
+        let may_found = counts_voters(&self.config) && !self.participant.is_served(now, &self.config);
+        let need = if may_found { Need::Listing } else { Need::None };
+        self.discovery.set_need(now, need);
+        let listing = if may_found && self.discovery.is_ready() {
+            let member_at = |peer, addr| self.membership.member_behind(peer, addr);
+            Some(self.discovery.listing(self.membership.own_addr(), member_at))
+        } else {
+            None
+        };
+
         // The participant cannot see the other parts, so it gets a summary of their state.
         let cluster = ClusterView {
             ready: self.discovery.is_ready(),
             voters: self.membership.eligible_present(),
-            listing: self.listing(now),
+            listing,
             quarantined: self.sessions.quarantined_voter(),
             is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
         self.participant.set_view(context!(self, now), cluster);
-        let awaits_seeds = self.participant.awaits_seeds(now, &self.config);
-        self.discovery.set_urgent(now, awaits_seeds);
+        if may_found && self.participant.awaits_seeds(now, &self.config) {
+            self.discovery.set_need(now, Need::Urgent);
+        }
 
         if !self.was_ready && self.discovery.is_ready() && self.is_settled() {
             // A node that is alone only because of its key or its address family is not ready.
@@ -51,20 +63,6 @@ impl Node {
         if self.state == State::Leaving {
             self.continue_leaving(now);
         }
-    }
-
-    /// Compares the seeds with the members, if this node may have to start a group of `cluster_size` voters.
-    fn listing(&self, now: Instant) -> Option<Listing> {
-        let is_needed = self.config.locks.mode() == LockMode::ClusterSize
-            && self.config.role == Role::Eligible
-            && self.discovery.is_ready()
-            && !self.participant.is_served(now, &self.config);
-        if !is_needed {
-            return None;
-        }
-
-        let is_live = |peer, addr| self.membership.is_live(peer, addr);
-        Some(self.discovery.listing(self.membership.own_addr(), is_live))
     }
 
     /// Aligns the group's periodic traffic with membership's, and passes on its requests to probe the leader.
@@ -298,6 +296,9 @@ impl Node {
                 Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                     let peer = member.id;
                     let reason = *reason;
+                    if member.role == Role::Eligible && !reason.is_final() {
+                        self.discovery.voter_failed(peer, member.addr);
+                    }
                     self.messaging.member_left(context!(self, now), peer, reason);
                     self.participant.member_left(context!(self, now), peer, reason);
 
@@ -312,6 +313,7 @@ impl Node {
                 }
                 Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                     let peer = member.id;
+                    self.discovery.member_joined(peer, member.addr);
                     self.participant.member_joined(peer, member.role);
                     self.participant.update_member(member, self.membership.zone(peer));
                     self.messaging.member_joined(context!(self, now), peer);

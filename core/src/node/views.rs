@@ -154,7 +154,9 @@ impl Node {
         let silent_seeds = self
             .discovery
             .unanswered()
-            .filter(|&addr| !self.membership.is_live(None, addr) && self.membership.own_addr() != Some(addr))
+            .filter(|&addr| {
+                self.membership.member_at(addr).is_none() && self.membership.own_addr() != Some(addr)
+            })
             .filter(|&addr| quarantined.iter().all(|process| process.addr != addr))
             .collect();
 

@@ -6,7 +6,7 @@ const ROOMY_FAULT_ROWS = 8;
 const FAMILIES = {
   host: ["rebind", "swap", "crash", "blackout", "zone-outage", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
     "crowd", "grow", "zero", "surge", "kill-most"],
-  clock: ["drift", "jump", "freeze", "wall"],
+  clock: ["drift", "jump", "freeze", "wall", "slew"],
   names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "witness-failover", "delete-record",
     "witness-crash", "witness-cut", "witness-slow", "witness-freeze", "witness-reset", "witness-refuse", "witness-locked", "witness-standby"],
 };

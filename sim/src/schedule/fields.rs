@@ -446,6 +446,7 @@ impl FaultKind {
             Self::Jump { host: HOST, by: ZERO },
             Self::Freeze { host: HOST },
             Self::Wall { host: HOST, by_ms: 0 },
+            Self::Slew { host: HOST, ppm: 0 },
             Self::Dns { how: DnsFault::Error },
             Self::Witness {
                 hosts: HostSet::ALL,
@@ -594,6 +595,10 @@ impl FaultKind {
             Self::Wall { host, by_ms } => {
                 visit("host", Field::Host(host));
                 visit("by_ms", Field::Number(by_ms, -MAX_SHIFT_MS..=MAX_SHIFT_MS));
+            }
+            Self::Slew { host, ppm } => {
+                visit("host", Field::Host(host));
+                visit("ppm", Field::Number(ppm, -500_000..=500_000));
             }
             Self::Dns { how } => visit("how", Field::Choice(how)),
             Self::Witness { hosts, how } => {

@@ -455,7 +455,10 @@ fn conflict(first: &FaultKind, second: &FaultKind) -> bool {
         (K::Crowd { .. }, K::Crowd { .. }) | (K::Dns { .. }, K::Dns { .. }) => true,
         (K::Slow { host, .. }, K::Slow { host: other, .. })
         | (K::Unread { host }, K::Unread { host: other })
-        | (K::Wall { host, .. }, K::Wall { host: other, .. })
+        | (
+            K::Wall { host, .. } | K::Slew { host, .. },
+            K::Wall { host: other, .. } | K::Slew { host: other, .. },
+        )
         | (
             K::Drift { host, .. } | K::Freeze { host },
             K::Drift { host: other, .. } | K::Freeze { host: other },

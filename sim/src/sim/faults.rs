@@ -748,6 +748,12 @@ impl<A: App> Sim<A> {
         });
         let wall_error = host_state.wall_blackout + wall_ms.unwrap_or(0) * 1_000;
         host_state.set_clock(|clock| clock.set_wall_error(wall_error));
+
+        let slew_ppm = self.agenda.last(|kind| match *kind {
+            FaultKind::Slew { host: affected, ppm } if affected == host => Some(ppm),
+            _ => None,
+        });
+        host_state.set_clock(|clock| clock.set_slew(now, slew_ppm.unwrap_or(0)));
     }
 
     /// Applies all faults in progress to the process on a host.

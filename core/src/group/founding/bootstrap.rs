@@ -3,7 +3,7 @@
 //!
 //! See `docs/design/group.md#with-fixed-seats`.
 
-use super::{census, fresh_peers, is_fresh, may_vote};
+use super::{census, clocks, fresh_peers, is_fresh, may_vote};
 use crate::base::{Instant, RaftId};
 use crate::crypto::Rng;
 use crate::group::timeouts::election_timeout;
@@ -63,7 +63,9 @@ impl Candidacy {
     }
 
     /// Counts the votes. Returns the step that ends the candidacy, once the outcome is decided.
-    fn count_votes(&mut self, view: &View<'_>) -> Option<Step> {
+    ///
+    /// `gathered_at` is when enough voters for a group were first fresh.
+    fn count_votes(&mut self, view: &View<'_>, gathered_at: Instant) -> Option<Step> {
         let rules = view.raft.rules();
         // The candidate votes for itself.
         let votes = self.voters.len() + 1;
@@ -78,7 +80,14 @@ impl Candidacy {
 
         // A quorum is enough, but wait a little for the votes that would fill the remaining seats.
         let quorum_since = *self.quorum_since.get_or_insert(view.now);
-        if votes >= rules.seats() || view.now - quorum_since >= view.config.tuning.bootstrap_wait {
+        let has_waited = view.now - quorum_since >= view.config.tuning.bootstrap_wait;
+
+        // Tokens that begin at a fast clock fall with the next group, so wait longer if the clocks disagree.
+        // Lost votes must not restart that wait.
+        let needs_clock = view.now - gathered_at < view.config.max_ttl
+            && clocks::are_disputed(view, self.voters.keys().copied());
+
+        if votes >= rules.seats() || (has_waited && !needs_clock) {
             Some(Step::CreateGroup)
         } else {
             None
@@ -101,6 +110,8 @@ pub(in crate::group) struct Search {
     vote: Option<Vote>,
     /// Whether the last candidacy failed for lack of votes. Other nodes then get the next chance.
     has_given_up: bool,
+    /// Since when a quorum of voters has been fresh, while this node may vote.
+    gathered_at: Option<Instant>,
 }
 
 impl Search {
@@ -115,6 +126,7 @@ impl Search {
     /// Handles this node becoming [fresh](is_fresh).
     pub(in crate::group) const fn on_fresh(&mut self) {
         self.has_given_up = false;
+        self.gathered_at = None;
     }
 
     /// Returns the candidate that this replica's vote still binds it to.
@@ -174,6 +186,12 @@ impl Search {
         let tuning = &view.config.tuning;
         let mut steps = Vec::new();
 
+        if fresh_peers(view).count() + 1 < view.raft.rules().bootstrap_quorum() {
+            self.gathered_at = None;
+        } else {
+            self.gathered_at.get_or_insert(now);
+        }
+
         if let Some(candidacy) = &self.candidacy {
             debug_assert!(
                 candidacy
@@ -202,7 +220,7 @@ impl Search {
         };
 
         candidacy.remove_silent_voters(view, &mut steps);
-        if let Some(end) = candidacy.count_votes(view) {
+        if let Some(end) = candidacy.count_votes(view, self.gathered_at.unwrap_or(now)) {
             debug!("group", outcome = ?end, voters = ?candidacy.voters.keys(), "bootstrap votes counted");
             self.candidacy = None;
             self.has_given_up |= end == Step::GiveUp;
@@ -239,6 +257,11 @@ impl Search {
                 Some(since) => since + tuning.bootstrap_wait,
                 None => candidacy.until,
             };
+
+            // While the clocks hold the candidate back, it counts its votes whenever it repeats its requests.
+            if ends_at <= view.now {
+                return Some(candidacy.request_at);
+            }
             return Some(candidacy.request_at.min(ends_at));
         }
 

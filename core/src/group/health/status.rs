@@ -5,14 +5,15 @@
 use super::reports::Reports;
 use crate::base::{Duration, GroupId, NodeId, RaftId, Usage};
 use crate::config::LockMode;
+use crate::discovery::Answers;
 use crate::group::failover::lost;
-use crate::group::founding::{self, Overcount};
+use crate::group::founding::{self, Overcount, clocks};
 use crate::group::gossip::{Peers, Sighting};
 use crate::group::leader::Leader;
 use crate::group::timeouts::max_election_timeout;
 use crate::group::view::View;
 use crate::group::witness::WitnessCalls;
-use crate::locks::Client;
+use crate::locks::{Client, Drift};
 use crate::raft::{RaftRole, Replica};
 use crate::status::{
     BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus, LockCounts, Replication,
@@ -30,6 +31,7 @@ pub(in crate::group) struct Sources<'a> {
     pub(in crate::group) client: &'a Client,
     pub(in crate::group) witness: &'a WitnessCalls,
     pub(in crate::group) reports: &'a Reports,
+    pub(in crate::group) drift: &'a Drift,
 }
 
 pub(in crate::group) fn status(
@@ -56,6 +58,7 @@ pub(in crate::group) fn status(
                 | ConsensusProblem::CoordinatorUnreachable { .. }
                 | ConsensusProblem::WitnessShared { .. }
                 | ConsensusProblem::SilentSeeds { .. }
+                | ConsensusProblem::UnresolvedSeed { .. }
                 | ConsensusProblem::Refused(_)
         )
     );
@@ -68,7 +71,8 @@ pub(in crate::group) fn status(
     };
     let problem = problem
         .or(surplus.map(|Overcount { seen, allowed }| ConsensusProblem::SurplusVoters { seen, allowed }))
-        .or_else(|| witness.copy_elsewhere(view));
+        .or_else(|| witness.copy_elsewhere(view))
+        .or_else(|| sources.drift.problem());
 
     // A node without a log only knows the group from announcements.
     let announced = match raft.group() {
@@ -287,18 +291,29 @@ fn problem_without_group(
     if ready < needed {
         return Some(ConsensusProblem::TooFewVoters { ready, needed });
     }
+    if ready < view.raft.rules().seats() && clocks::are_disputed(view, founding::fresh_peers(view)) {
+        return Some(ConsensusProblem::ClocksDiffer);
+    }
     Some(ConsensusProblem::InProgress)
 }
 
-/// Returns the problem for a refusal, with the addresses that cause it.
+/// Returns the problem for a refusal, with the seeds that cause it.
 fn explain_refusal(view: &View<'_>, refusal: BootstrapRefusal) -> ConsensusProblem {
     match (refusal, &view.cluster.listing) {
-        (BootstrapRefusal::SilentSeeds { seen, allowed, .. }, Some(listing)) => {
+        (BootstrapRefusal::SilentSeeds { seen, allowed, .. }, Some(listing))
+            if !listing.silent.is_empty() =>
+        {
             ConsensusProblem::SilentSeeds {
                 addrs: listing.silent.clone(),
                 seen,
                 allowed,
             }
+        }
+        (BootstrapRefusal::UnresolvedSeed { seen, needed }, Some(listing))
+            if let Answers::Failing(host) = &listing.answers =>
+        {
+            let host = host.clone();
+            ConsensusProblem::UnresolvedSeed { host, seen, needed }
         }
         _ => ConsensusProblem::Refused(refusal),
     }
@@ -307,7 +322,11 @@ fn explain_refusal(view: &View<'_>, refusal: BootstrapRefusal) -> ConsensusProbl
 fn problem_in_group(view: &View<'_>) -> Option<ConsensusProblem> {
     // Other voters may have abandoned the group already, and now refuse to start the next one.
     if lost::is_lost(view)
-        && let Some(refusal @ BootstrapRefusal::SilentSeeds { .. }) = founding::refusal(view)
+        && let Some(
+            refusal @ (BootstrapRefusal::SilentSeeds { .. }
+            | BootstrapRefusal::UnresolvedSeed { .. }
+            | BootstrapRefusal::NameUsedTwice { .. }),
+        ) = founding::refusal(view)
     {
         return Some(explain_refusal(view, refusal));
     }

@@ -564,9 +564,10 @@ impl Consensus {
             ClusterEvent::ConflictDetected { .. } => self.tally.count(Situation::Conflict),
             ClusterEvent::BootstrapRefused { reason, .. } => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
-                BootstrapRefusal::SilentSeeds { .. } | BootstrapRefusal::NotListed { .. } => {
-                    Situation::RefusedForSeeds
-                }
+                BootstrapRefusal::SilentSeeds { .. }
+                | BootstrapRefusal::NotListed { .. }
+                | BootstrapRefusal::UnresolvedSeed { .. }
+                | BootstrapRefusal::NameUsedTwice { .. } => Situation::RefusedForSeeds,
                 _ => Situation::RefusedForSettings,
             }),
             ClusterEvent::LockStateAbandoned { reason, .. } => self.tally.count(match reason {

@@ -263,7 +263,7 @@ impl LockChecker {
 
         // A shorter lease takes effect immediately.
         let process = world.process(node);
-        let latest = world.clock(process.host) + client_ttl(ttl, process.config.drift_permille);
+        let latest = world.clock(process.host) + client_ttl(ttl, process);
         local_lease.until = local_lease.until.min(latest);
 
         // Events that are still queued must not report an expiry beyond the lowest cap. A cap no longer
@@ -558,6 +558,11 @@ fn serving(process: &Process) -> Option<&Service> {
 }
 
 /// Returns the length of a lease on its client's clock, counted from when the request was sent.
-fn client_ttl(ttl: Duration, drift_permille: u16) -> Duration {
+fn client_ttl(ttl: Duration, process: &Process) -> Duration {
+    // A node whose clocks run apart allows for more drift than its settings say, but never for less.
+    let allowed = process
+        .node()
+        .map_or(0, |node| node.locks().limits().drift_permille);
+    let drift_permille = allowed.max(process.config.drift_permille);
     Duration::from_nanos(ttl.as_millis() as u64 * 1000 * (1000 - u64::from(drift_permille)))
 }

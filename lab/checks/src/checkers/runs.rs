@@ -259,15 +259,19 @@ impl Runs {
     fn on_fault_began(&mut self, world: &World, number: usize, kind: FaultKind) {
         self.faults.insert(number);
 
-        if let FaultKind::Wall { host, by_ms } = kind {
-            let ahead = ClockAhead {
-                host,
-                by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
-                from: world.now(),
-                until: Instant::FAR_FUTURE,
-            };
-            self.clocks_ahead.insert(number, ahead);
-        }
+        let (host, by_ms) = match kind {
+            FaultKind::Wall { host, by_ms } => (host, by_ms),
+            // What the clock gains in 1,000 s, which is longer than a fault lasts.
+            FaultKind::Slew { host, ppm } => (host, i64::from(ppm)),
+            _ => return,
+        };
+        let ahead = ClockAhead {
+            host,
+            by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
+            from: world.now(),
+            until: Instant::FAR_FUTURE,
+        };
+        self.clocks_ahead.insert(number, ahead);
     }
 
     fn on_stored(&mut self, world: &World, record: &str) {

@@ -75,7 +75,10 @@ impl Program {
             has_wrong_time: schedule.faults.iter().any(|fault| {
                 matches!(
                     fault.kind,
-                    FaultKind::Wall { .. } | FaultKind::Blackout { .. } | FaultKind::Jump { .. }
+                    FaultKind::Wall { .. }
+                        | FaultKind::Slew { .. }
+                        | FaultKind::Blackout { .. }
+                        | FaultKind::Jump { .. }
                 )
             }),
             ledger: Rc::new(Ledger::new(schedule)),

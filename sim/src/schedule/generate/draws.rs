@@ -200,6 +200,11 @@ pub(super) const PLANS: &[Plan] = &[
             by_ms: if random.one_in(2) { by_ms } else { -by_ms },
         }
     }),
+    // chrony slews by up to a twelfth.
+    plan("slew", 700, |random, run| FaultKind::Slew {
+        host: draw_host(random, run),
+        ppm: random.between(0, 2 * 83_333) as i32 - 83_333,
+    }),
     plan("dns", 800, |random, _| FaultKind::Dns {
         how: random.choose(DnsFault::ALL),
     }),

@@ -279,6 +279,8 @@ fn within_guarantees(fault: Fault, config: &Config) -> Option<Fault> {
         K::Blackout { .. } => K::Blackout {
             wall_back: Duration::ZERO,
         },
+        // This would soon exceed `MAX_WALL_ERROR`.
+        K::Slew { .. } => return None,
         // These break an assumption of the locks.
         K::Jump { .. } | K::Freeze { .. } | K::DeleteRecord => return None,
         // These change the config, or decide in place of the program.

@@ -67,7 +67,7 @@ impl LockChecker {
 
         // The lease counts from when the answered call was sent. If the lock was granted before then, a retry
         // has found the grant of an earlier attempt.
-        let full_lease_end = local + client_ttl(ttl, process.config.drift_permille);
+        let full_lease_end = local + client_ttl(ttl, process);
         let age = full_lease_end.saturating_since(until);
         if world.now() - age > granted.since {
             self.tally.count(Situation::GrantFoundByRetry);

@@ -8,6 +8,8 @@ use quorate_sim::{FaultKind, Sim};
 
 /// Time between the crash of the voters and their restart.
 const DOWNTIME: Duration = Duration::from_millis(25);
+/// How long voters collect DNS answers before they start a group without one of them.
+const DNS_ANSWERS: Duration = Duration::from_secs(10);
 
 /// Makes the witness fail for all members until all locks are lost, and checks the promises in
 /// `docs/guide/guarantees.md`.
@@ -79,6 +81,9 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
     let mut bound = tuning.bootstrap_delay + REPEATED;
     if matches!(restart, OneStaysAway | OneSurvives) {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
+    }
+    if restart == OneStaysAway && cluster.config.locks.mode() == LockMode::ClusterSize {
+        bound += DNS_ANSWERS;
     }
     if restart == OneSurvives {
         // The survivor first has to notice that its leader is gone.

@@ -1,5 +1,8 @@
 //! More voters than `cluster_size` allows: scaling, evictions and stale DNS answers, with partitions.
 
+mod answers;
+mod names;
+
 use crate::secs;
 use quorate_checks::{Grant, Stage};
 use quorate_core::{BootstrapRefusal, ClusterEvent, ConsensusProblem, Event, LockRequest, Locks};
@@ -9,8 +12,8 @@ use std::net::SocketAddr;
 
 const NAME: &str = "orders.test";
 const MAX_TTL: Duration = secs(3);
-/// Enough time to notice failures, bootstrap a group and wait out its grace period.
-const START: Duration = secs(20);
+/// Enough time to notice failures, collect DNS answers, bootstrap a group and wait out its grace period.
+const START: Duration = secs(30);
 /// The default `refresh_interval`, after which every voter has a new DNS answer.
 const REFRESH: Duration = secs(31);
 
@@ -127,11 +130,11 @@ fn replacements_wait_for_listed_voters_until_dns_drops_them() {
     assert_eq!(silent_addrs(&sim, new[0]), [addr(0), addr(1)]);
     assert!(sim.is_held(grant));
 
-    // The voters notice the new answer within seconds, not after `refresh_interval`.
+    // The voters collect their ten answers within seconds, not at the pace of `refresh_interval`.
     sim.crash(first);
     sim.crash(second);
     list(&mut sim, 2..5);
-    await_locks(&mut sim, new[0], secs(10));
+    await_locks(&mut sim, new[0], secs(20));
 }
 
 #[test]

@@ -195,8 +195,8 @@ fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
 
         is_granted.set(false);
         (0..2).for_each(|_| add_voter(&mut sim));
-        // Only the grace passes, not `max_ttl` before it.
-        sim.run_for(secs(34));
+        // Only ten DNS answers without the old addresses precede the grace, not `max_ttl`.
+        sim.run_for(secs(44));
         assert!(is_granted.get(), "seed {seed}");
     }
 }
