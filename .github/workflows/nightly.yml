@@ -18,8 +18,8 @@ jobs:
       image: rust:1.100-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: rustup component add clippy rustfmt
@@ -32,7 +32,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: docker build --file examples/rooms/Containerfile --tag registry.example.com/rooms:0.3.0 .
       - run: docker build --file deploy/Containerfile --tag registry.example.com/quorate:0.3.0 .
       - uses: helm/kind-action@v1

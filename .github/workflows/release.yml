@@ -25,11 +25,11 @@ jobs:
           - { os: ubuntu-24.04-arm, part: archive aarch64-unknown-linux-musl }
           - { os: macos-latest, part: archive aarch64-apple-darwin }
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - if: endsWith(matrix.part, 'musl')
         run: sudo apt-get update && sudo apt-get install --yes musl-tools
       - run: .ci/release ${{ matrix.part }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.part }}
           path: target/release-files
@@ -42,7 +42,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           path: files
           merge-multiple: true
