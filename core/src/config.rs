@@ -132,7 +132,7 @@ macro_rules! config {
         #[non_exhaustive]
         pub struct Config {
             /// The seeds, through which this node finds other members: up to 64 host names (`host` or
-            /// `host:port`) and IP addresses. Empty by default.
+            /// `host:port`) and IP addresses. Empty by default. Names of SRV records are refused.
             ///
             /// Names are resolved at startup, on `refresh_seeds()` and every `refresh_interval`. Seeds only
             /// provide addresses to dial, so a DNS answer never adds or removes a member.
@@ -207,14 +207,18 @@ config! {
     /// address that is not link-local, with a port of 1 to 65535. Default `None`, which uses the address that
     /// peers observe.
     advertise: Option<SocketAddr> = None,
-    /// Cluster name, 1 to 64 bytes without control characters. Nodes reject peers with a different name, even
-    /// if they share a key. Default `quorate`.
+    /// Cluster name, 1 to 64 bytes, with the same rules as [`name`](Self::name). Nodes reject peers with a
+    /// different name, even if they share a key. Default `quorate`.
     cluster_name: String = String::from("quorate"),
-    /// This node's name in member lists and in `voters`, at most 64 bytes without control characters. Empty
-    /// by default, in which case the runtimes use the host name.
+    /// This node's name in member lists and in `voters`, at most 64 bytes. Empty by default, in which case the
+    /// runtimes use the host name.
+    ///
+    /// A name may not contain control characters, or what an env file leaves behind: a quote at either end, a `#`
+    /// at the start of a word, or an unexpanded variable such as `$HOST`, `${HOST}`, `%H` or `{{ host }}`. The
+    /// names in `voters` may not contain white space either.
     name: String = String::new(),
     /// The failure domain that this node runs in, such as an availability zone or a machine. At most 64
-    /// bytes without control characters. Empty by default, which means no zone.
+    /// bytes, with the same rules as [`name`](Self::name). Empty by default, which means no zone.
     ///
     /// The coordinator spreads the voters so that no zone holds a majority, if the replicas' zones make that
     /// possible. Replicas without a zone count as one zone. With `voters` or `cluster_size` the set of voters

@@ -1,4 +1,4 @@
-//! The invisible characters that end up in settings through `echo`, editors and the clipboard.
+//! The stray characters that end up in settings through `echo`, editors, the clipboard and env files.
 
 use super::WitnessUrl;
 use alloc::format;
@@ -44,6 +44,52 @@ pub(super) fn find_stray_character(url: &WitnessUrl) -> Option<String> {
         });
     }
     None
+}
+
+/// Describes the syntax of a shell or a template that is left in a name, as in "a leading or trailing quote".
+///
+/// `docker run --env-file` keeps quotes, and neither it nor systemd expands variables or removes a comment that
+/// follows a value.
+pub(super) fn find_leftover(name: &str) -> Option<&'static str> {
+    const QUOTES: [char; 2] = ['"', '\''];
+
+    if name.starts_with(QUOTES) || name.ends_with(QUOTES) {
+        return Some("a leading or trailing quote");
+    }
+    if name.split(char::is_whitespace).any(|word| word.starts_with('#')) {
+        return Some("a # that starts a comment");
+    }
+    if has_variable(name) {
+        return Some("an unexpanded variable");
+    }
+    None
+}
+
+/// Returns whether a name contains `$NAME`, `${NAME}`, `$(NAME)`, `{{ name }}`, `%NAME%`, or a systemd specifier
+/// such as `%H`.
+fn has_variable(name: &str) -> bool {
+    let follows_dollar = |ch: char| ch.is_ascii_alphabetic() || matches!(ch, '_' | '{' | '(');
+    let has_dollar_form = name
+        .split('$')
+        .skip(1)
+        .any(|rest| rest.starts_with(follows_dollar));
+    let has_percent_form = name
+        .match_indices('%')
+        .any(|(index, _)| is_percent_variable(&name[index + 1..]));
+
+    has_dollar_form || has_percent_form || name.contains("{{")
+}
+
+/// Returns whether the text after a `%` makes it a variable, rather than percent-encoding or a percentage.
+fn is_percent_variable(rest: &str) -> bool {
+    let is_escape = rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if is_escape || !rest.starts_with(|ch: char| ch.is_ascii_alphabetic()) {
+        return false;
+    }
+
+    let after_word = rest.trim_start_matches(|ch: char| ch.is_ascii_alphanumeric() || ch == '_');
+    let is_one_letter = rest.len() - after_word.len() == 1;
+    is_one_letter || after_word.starts_with('%')
 }
 
 fn name_of(ch: char) -> String {

@@ -74,6 +74,13 @@ pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
     text.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
+/// Returns whether a seed names SRV records, as in `_orders._udp.example` or `dnssrv+_orders._udp.example`.
+pub(super) fn is_srv_name(seed: &str) -> bool {
+    let name = seed.rsplit(['+', '/']).next().unwrap_or(seed);
+    let (service, rest) = name.split_once('.').unwrap_or_default();
+    service.starts_with('_') && rest.starts_with('_')
+}
+
 fn is_host_name(host: &str) -> bool {
     let name = host.strip_suffix('.').unwrap_or(host);
     if name.len() > 253 || !name.split('.').all(is_label) {

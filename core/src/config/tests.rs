@@ -397,3 +397,129 @@ fn witness_url_is_refused_when_it_has_white_space() {
         assert_eq!(valid().locks(Locks::witness(url)).validate(), Ok(()));
     }
 }
+
+/// Returns a config for each setting that takes a name, with that setting's field.
+fn with_each_name(name: &str) -> [(Config, &'static str); 6] {
+    let witness = |query| valid().locks(Locks::witness(format!("postgres://me:secret?row='@db/a?{query}")));
+    [
+        (valid().name(name), "name"),
+        (valid().zone(name), "zone"),
+        (valid().cluster_name(name), "cluster_name"),
+        (valid().locks(Locks::voters(["r1", name])), "voters"),
+        (witness(format!("row={name}&sslmode=require")), "witness"),
+        (witness(format!("row=a&schema={name}")), "witness"),
+    ]
+}
+
+#[test]
+fn names_are_refused_with_what_an_env_file_leaves_behind() {
+    for name in [
+        "\"shop\"",
+        "\"shop",
+        "shop\"",
+        "'shop'",
+        "shop # production",
+        "shop #1",
+        "#none",
+        "${HOSTNAME}",
+        "shop-$STAGE",
+        "$(POD_NAME)",
+        "{{.Node.Hostname}}",
+        "%COMPUTERNAME%",
+        "shop-%i",
+        "%H.example",
+    ] {
+        for (config, field) in with_each_name(name) {
+            let error = config.validate().expect_err(name);
+            assert_eq!((error.faults.len(), error.faults[0].field), (1, field), "{error}");
+
+            let text = error.to_string();
+            assert_eq!(
+                text.contains("full shutdown"),
+                matches!(field, "cluster_name" | "witness"),
+                "{text}"
+            );
+            assert_eq!(text.contains("no job records"), field == "witness", "{text}");
+            assert!(!text.contains("secret"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn ordinary_and_percent_encoded_names_are_valid() {
+    for name in [
+        "eu-west-1a",
+        "db_2.example",
+        "o'brien",
+        "c#",
+        "shop#1",
+        "HOST$",
+        "5$",
+        "100%",
+        "50%off",
+        "z\u{fc}rich",
+        "%22shop%22",
+        "shop%20%23%20production",
+        "%24%7BSTAGE%7D",
+        "zo%C3%ABt%20a",
+    ] {
+        for (config, field) in with_each_name(name) {
+            assert_eq!(config.validate(), Ok(()), "{field}");
+        }
+    }
+
+    // A password or a path may contain anything.
+    for url in [
+        "postgres://me:$ecret'@db/a?row=b&password=${x}'",
+        "file:/srv/$app/a #1?row='",
+    ] {
+        assert_eq!(valid().locks(Locks::witness(url)).validate(), Ok(()));
+    }
+}
+
+#[test]
+fn voters_are_separated_only_by_commas() {
+    let validate = |list| {
+        let names = <Vec<String> as text::Text>::read(list).unwrap();
+        valid().locks(Locks::voters(names)).validate()
+    };
+
+    assert_eq!(validate("a, b, c"), Ok(()));
+    for list in ["a b c", "a, b\u{a0}c", "a,b,c # the database hosts", "\"a,b,c\""] {
+        assert_eq!(validate(list).expect_err(list).faults[0].field, "voters");
+    }
+}
+
+#[test]
+fn srv_name_is_refused_with_a_pointer_to_the_witness() {
+    for seed in [
+        "_orders._udp.service.consul",
+        "_orders._primary.service.consul.:5000",
+        "dnssrv+_orders._udp.example",
+        "srv://_orders._tcp.example",
+    ] {
+        let error = valid().seed(seed).validate().expect_err(seed).to_string();
+        assert!(error.contains("SRV") && error.contains("witness"), "{error}");
+    }
+    for seed in [
+        "shop_orders_1",
+        "_gateway",
+        "_apps.internal",
+        "orders._metadata.internal",
+    ] {
+        assert_eq!(valid().seed(seed).validate(), Ok(()));
+    }
+}
+
+quickcheck! {
+    fn any_name_is_valid_in_a_url_once_it_is_percent_encoded(name: String) -> bool {
+        // The name itself may be refused, but must not cause a panic.
+        for (config, _) in with_each_name(&format!("%{name}")) {
+            let _ = config.validate();
+        }
+
+        let encoded: String = name.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let url = format!("postgres://db/a?row={encoded}");
+        valid().locks(Locks::witness(url)).validate().is_ok()
+    }
+}

@@ -1,9 +1,10 @@
 //! Config validation. All faults are reported at once, each with its field, value and allowed range.
 
-use super::characters::{find_stray_character, is_control_character};
+use super::characters::{find_leftover, find_stray_character, is_control_character};
+use super::seed::is_srv_name;
 use super::{
     Config, DRIFT_PERMILLE, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Role, Security,
-    Seed, ms, secs,
+    Seed, WitnessUrl, ms, secs,
 };
 use crate::base::{Duration, is_shareable};
 use alloc::format;
@@ -15,6 +16,11 @@ use core::fmt::{self, Debug, Display};
 const NO_KEY: &str = "(unset)";
 /// The field of the fault for a misspelt variable. Its value is the wrong name, and it allows the right one.
 pub(crate) const VARIABLE_NAME: &str = "variable name";
+/// What to know before correcting a value that running replicas may be using.
+const CHANGING_CLUSTER_NAME: &str =
+    ". If replicas are running with this name, changing it takes a full shutdown";
+const CHANGING_RECORD: &str = "If replicas are running with this URL, correcting it takes a full shutdown, and a \
+    new record has no job records. To keep an old Postgres row, percent-encode its name, such as %22 for a quote";
 
 /// One invalid value in a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,10 +107,14 @@ impl Faults {
         }
     }
 
-    /// Refuses control characters, which make two names differ that look the same.
-    fn printable(&mut self, field: &'static str, name: &str) {
+    /// Refuses what makes a name differ from the one that was meant. `advice` ends the message.
+    fn name(&mut self, field: &'static str, name: &str, advice: &str) {
         if name.contains(is_control_character) {
-            self.add(field, name, "free of control characters");
+            self.add(field, name, format!("free of control characters{advice}"));
+        } else if let Some(leftover) = find_leftover(name) {
+            let allowed =
+                format!("written without {leftover}, which an env file passes on unchanged{advice}");
+            self.add(field, name, allowed);
         }
     }
 
@@ -117,6 +127,13 @@ impl Faults {
             });
         }
     }
+}
+
+/// Describes the first thing in a witness URL that was probably not meant to be part of it. The description quotes
+/// no value, because the URL may contain a password.
+fn find_stray_text(url: &WitnessUrl) -> Option<String> {
+    let in_parameter = |(name, value)| Some(format!("{} in its {name}", find_leftover(value)?));
+    find_stray_character(url).or_else(|| url.record_parameters().find_map(in_parameter))
 }
 
 impl Config {
@@ -149,14 +166,19 @@ impl Config {
         }
 
         for seed in &self.seeds {
-            if let Err(error) = Seed::parse(seed, self.seed_port()) {
-                // Someone may have put a witness URL here by mistake, along with its password.
-                let seed = if seed.contains(['@', '=']) {
-                    "(hidden)"
-                } else {
-                    seed
-                };
-                faults.add("seeds", seed, error.to_string().trim_start_matches("must be "));
+            // Someone may have put a witness URL here by mistake, along with its password.
+            let shown = if seed.contains(['@', '=']) {
+                "(hidden)"
+            } else {
+                seed
+            };
+
+            if is_srv_name(seed) {
+                let allowed = "a name with A or AAAA records, because SRV records are not supported. If the \
+                    replicas' ports vary, use a witness (QUORATE_WITNESS), which needs no seeds";
+                faults.add("seeds", shown, allowed);
+            } else if let Err(error) = Seed::parse(seed, self.seed_port()) {
+                faults.add("seeds", shown, error.to_string().trim_start_matches("must be "));
             }
         }
     }
@@ -202,20 +224,28 @@ impl Config {
         faults.length("zone", self.zone.len(), 0, MAX_NAME);
         faults.length("metadata", self.metadata.len(), 0, MAX_METADATA);
 
-        faults.printable("cluster_name", &self.cluster_name);
-        faults.printable("name", &self.name);
-        faults.printable("zone", &self.zone);
+        faults.name("cluster_name", &self.cluster_name, CHANGING_CLUSTER_NAME);
+        faults.name("name", &self.name, "");
+        faults.name("zone", &self.zone, "");
         for voter in self.locks.voter_names() {
-            faults.printable("voters", voter);
+            if voter.contains(char::is_whitespace) {
+                faults.add(
+                    "voters",
+                    voter,
+                    "names without white space or comments, separated by commas",
+                );
+            } else {
+                faults.name("voters", voter, "");
+            }
         }
     }
 
     fn check_cluster(&self, faults: &mut Faults) {
-        match self.locks.witness_url().and_then(find_stray_character) {
+        match self.locks.witness_url().and_then(find_stray_text) {
             Some(stray) => {
-                let allowed = "free of white space and control characters, because they can select a \
-                    different record. If replicas are running with this URL, stop them all before you \
-                    correct it";
+                let allowed = format!(
+                    "written without that, because it can select a different record. {CHANGING_RECORD}"
+                );
                 faults.add("witness", format_args!("(a URL with {stray})"), allowed);
             }
             None => self.locks.check(faults),

@@ -17,7 +17,8 @@ use zeroize::Zeroizing;
 /// compares the [`name`](Self::name) with that of other nodes.
 ///
 /// [`Config::validate`](super::Config::validate) refuses white space, except for spaces inside a file's path.
-/// In a Postgres URL, write a space as `%20`.
+/// A Postgres `row` or `schema` also follows [the rules for names](super::Config::name). These apply to the URL as
+/// it is written, so percent-encoding can express any name: a space is `%20`, and a quote `%22`.
 ///
 /// # Connections
 /// The built-in witnesses run on their own thread, so they work with any runtime.
@@ -163,6 +164,23 @@ impl WitnessUrl {
             }
         }
         name
+    }
+
+    /// Returns the `row` and `schema` parameters of a Postgres URL, with their values still percent-encoded.
+    pub(super) fn record_parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        let rest = match self.url.split_once("://") {
+            Some(("postgres" | "postgresql", rest)) => rest,
+            _ => "",
+        };
+
+        // The password may contain a `?`. It ends at the last `@` before the path.
+        let login_end = rest.split('/').next().and_then(|start| start.rfind('@'));
+        let (_, query) = rest[login_end.unwrap_or(0)..].split_once('?').unwrap_or_default();
+
+        query
+            .split('&')
+            .filter_map(|parameter| parameter.split_once('='))
+            .filter(|(name, _)| matches!(*name, "row" | "schema"))
     }
 }
 

@@ -4,7 +4,7 @@ use crate::sim::Sim;
 use quorate_core::Duration;
 
 /// Text that ends a script element, begins a comment, and has a line break that only JavaScript recognises.
-const NASTY: &str = "</script><b>\u{2028}<!--\"\\&'";
+const NASTY: &str = "</script><b>\u{2028}<!--\"\\'&";
 
 fn recorded_run() -> (Sim<Idle>, Vec<Violation>) {
     let mut sim = Sim::builder()
