@@ -9,6 +9,15 @@ use jiff::{Timestamp, ZonedDateTime};
 use quorate_core::WallTime;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
+/// The number of values in each field of an expression with seconds, and their unit.
+const FIELD_SIZES: [(u64, &str); 6] = [
+    (60, "seconds"),
+    (60, "minutes"),
+    (24, "hours"),
+    (31, "days"),
+    (12, "months"),
+    (7, "weekdays"),
+];
 
 impl Schedule {
     /// Creates a schedule from a cron expression and a time zone. Requires the `cron` feature.
@@ -27,6 +36,9 @@ impl Schedule {
     /// - Quartz numbers the weekdays from 1 for Sunday. So a Quartz-style expression, meaning one with a seconds
     ///   field or a `?`, must give weekdays by name.
     /// - A step through the weekdays needs a range, because the week may end with Saturday or with Sunday.
+    ///
+    /// A step starts again whenever its field does, so it may not be larger than the field: `*/90` minutes is
+    /// refused. For such an interval, pass a `Duration` to `every` instead of a cron schedule.
     ///
     /// `time_zone` is an IANA name, such as `Europe/Berlin` or `UTC`. This call reads the zone's rules from
     /// the system, or from a built-in copy if the system has no time zone database. Replicas with different
@@ -65,6 +77,8 @@ impl Schedule {
             fields.pop();
         }
 
+        check_steps(&fields).map_err(invalid)?;
+
         let parser = CronParser::builder()
             .year(Year::Disallowed)
             // Accepts `0/5`.
@@ -85,6 +99,29 @@ impl Schedule {
 
         Ok(Self(Kind::Cron(Box::new(cron))))
     }
+}
+
+/// Refuses a step that is larger than its field. It would match only the field's first value, so that `*/90`
+/// minutes would mean every hour.
+fn check_steps(fields: &[&str]) -> Result<(), String> {
+    // The parser reports a wrong number of fields.
+    let sizes = match fields.len() {
+        5 => &FIELD_SIZES[1..],
+        6 => &FIELD_SIZES[..],
+        _ => return Ok(()),
+    };
+
+    for (field, (size, unit)) in fields.iter().zip(sizes) {
+        for (_, step) in field.split(',').filter_map(|item| item.split_once('/')) {
+            if step.parse::<u64>().is_ok_and(|step| step > *size) {
+                return Err(format!(
+                    "a step can be at most {size} {unit}, because its field then starts again, got {step}; for a \
+                     longer interval, use `every(Duration)`"
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A cron expression in a time zone.
@@ -179,9 +216,9 @@ mod tests {
         for (expression, both, either) in [
             ("0 3 1-7 * */7", ("0 3 1-7 * +*/7", 12), ("0 3 1-7 * 0-6/7", 124)),
             (
-                "0 9 */100,1-7 * MON",
-                ("0 9 */100,1-7 * +MON", 12),
-                ("0 9 1-31/100,1-7 * MON", 124),
+                "0 9 */31,1-7 * MON",
+                ("0 9 */31,1-7 * +MON", 12),
+                ("0 9 1-31/31,1-7 * MON", 124),
             ),
             (
                 "0 0 */1 * */7",
@@ -199,6 +236,27 @@ mod tests {
         // A step beside a field that allows every day has only one meaning.
         assert_eq!(runs_in_2027("0 0 */2 * *"), 186);
         assert_eq!(runs_in_2027("0 0 ? * */7"), 52);
+    }
+
+    #[test]
+    fn step_is_refused_when_it_is_larger_than_its_field() {
+        for (template, size, runs) in [
+            ("*/N 0 0 * * *", 60, 365),
+            ("*/N * * * *", 60, 24 * 365),
+            ("0 1/N * * * *", 60, 24 * 365),
+            ("0 5,0-23/N * * *", 24, 2 * 365),
+            ("0 0 */N * *", 31, 12),
+            ("0 0 1 */N *", 12, 1),
+            ("0 0 * * */N", 7, 52),
+        ] {
+            let with_step = |step: u32| template.replace('N', &step.to_string());
+            assert_eq!(runs_in_2027(&with_step(size)), runs, "{template}");
+
+            for step in [size + 1, 90, 1440] {
+                let error = Schedule::cron(&with_step(step), "UTC").unwrap_err().to_string();
+                assert!(error.contains("every(Duration)"), "{error}");
+            }
+        }
     }
 
     #[test]
