@@ -114,8 +114,8 @@ class Lock(Lease):
 def lock(key: str, *, cancel: threading.Event | None = None, **options: Unpack[Options]) -> Lock:
     """Acquires a lock, blocking until it is held. In a `with` statement, the lock is released when the block exits.
 
-    - `wait`: the maximum number of seconds to wait in the queue. If 0, the lock is acquired only if it is free.
-      Default: no limit.
+    - `wait`: the maximum number of seconds to wait, in the queue or for an agent that is not running yet. If 0, the
+      lock is acquired only if it is free. Default: no limit, but a missing agent is an error at once.
     - `cancel`: an event that another thread or a signal handler can set to cancel the wait within 50 ms.
     - `ttl`: how long others have to wait if this machine fails, in seconds. Default: the agent's setting.
     - `mode`: `"shared"` shares the lock with all other holders in this mode. Default: `"exclusive"`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import errno
+import functools
 import json
 import math
 import os
@@ -13,14 +14,16 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar, cast
 from urllib.parse import urlsplit
 
 from ._errors import UnavailableError, to_error
 from ._waiter import Waiter
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _SYSTEM_SOCKET = "/run/quorate/agent.sock"
 # Maximum length of a socket path, in bytes.
@@ -35,11 +38,9 @@ _IDLE_TIME = 5.0
 # Many scripts restore the default SIGPIPE action, which terminates the process.
 _SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
 
-state_lock = threading.RLock()
-"""Protects the sets of connections and locks, and keeps a socket from being closed while in use.
-
-It is never held while waiting. Forking also acquires it, so that the child knows about every socket it inherits.
-"""
+# Protects the sets of connections and locks, and keeps a socket from being closed while in use. It is never held while
+# waiting. Forking also acquires it, so that the child knows about every socket it inherits.
+_state_lock = threading.RLock()
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 # The connections that a forked process keeps open until it exits.
@@ -48,26 +49,48 @@ _inherited: set[Connection] = set()
 _idle: list[Connection] = []
 
 
+def synchronized(function: F) -> F:
+    """Runs a function under the state lock, and releases that wherever a signal handler raises."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        # Python 3.9 can run a handler inside a `finally` block, before the release. From 3.14 on, a `with` statement
+        # is unsafe instead: a handler can run after `__enter__` has taken the lock, but before the block is protected.
+        if sys.version_info < (3, 14):
+            with _state_lock:
+                return function(*args, **kwargs)
+
+        taken: list[bool] = []
+        try:
+            # This takes the lock and records that within one C call, so no handler can run in between.
+            taken.extend(map(_state_lock.acquire, [True]))
+            return function(*args, **kwargs)
+        finally:
+            if taken:
+                _state_lock.release()
+
+    return cast(F, call)
+
+
 @atexit.register
+@synchronized
 def _close_idle() -> None:
-    with state_lock:
-        while _idle:
-            _idle.pop().close()
+    while _idle:
+        _idle.pop().close()
 
 
 def _after_fork_in_child() -> None:
-    try:
-        _close_idle()
-        for connection in list(_connections):
-            if connection.is_inheritable:
-                _inherited.add(connection)
-            else:
-                connection.close()
-    finally:
-        state_lock.release()
+    _close_idle()
+    for connection in list(_connections):
+        if connection.is_inheritable:
+            _inherited.add(connection)
+        else:
+            connection.close()
 
 
-os.register_at_fork(before=state_lock.acquire, after_in_parent=state_lock.release, after_in_child=_after_fork_in_child)
+# The child runs its hooks in this order. The release is a hook of its own, so that no exception can skip it.
+os.register_at_fork(after_in_child=_after_fork_in_child)
+os.register_at_fork(before=_state_lock.acquire, after_in_parent=_state_lock.release, after_in_child=_state_lock.release)
 
 
 @dataclass(frozen=True)
@@ -171,9 +194,10 @@ class Connection:
         self._idle_since = 0.0
         self._user = (os.getpid(), os.geteuid())  # The agent determines permissions at connect time.
 
+    @synchronized
     def keep(self) -> None:
         """Saves the socket for reuse if the response is complete, and does nothing otherwise."""
-        with state_lock, suppress(UnavailableError):
+        with suppress(UnavailableError):
             while self._is_chunked and self.receive() is not None:
                 pass
             is_complete = self._last_lines == (b"0\r", b"\r") or not self._is_chunked
@@ -190,38 +214,38 @@ class Connection:
         self._socket = stream
         self.peer, self.release_on_close, self._user = other.peer, other.release_on_close, other._user
 
+    @synchronized
     def _take_idle(self) -> bool:
         """Takes over the socket of an idle connection to the same agent and returns whether there was one."""
-        with state_lock:
-            for idle in _idle[::-1]:
-                is_fresh = time.monotonic() - idle._idle_since <= _IDLE_TIME
-                if is_fresh and (idle._agent, idle._user) != (self._agent, (os.getpid(), os.geteuid())):
-                    continue
-                # A signal handler may have taken it, or the agent may have closed it.
-                with suppress(ValueError):
-                    _idle.remove(idle)
-                    with suppress(UnavailableError):
-                        if is_fresh and idle.receive() is None and not idle.has_answer:
-                            self._take_socket(idle)
-                            return True
-                    idle.close()
-            return False
+        for idle in _idle[::-1]:
+            is_fresh = time.monotonic() - idle._idle_since <= _IDLE_TIME
+            if is_fresh and (idle._agent, idle._user) != (self._agent, (os.getpid(), os.geteuid())):
+                continue
+            # A signal handler may have taken it, or the agent may have closed it.
+            with suppress(ValueError):
+                _idle.remove(idle)
+                with suppress(UnavailableError):
+                    if is_fresh and idle.receive() is None and not idle.has_answer:
+                        self._take_socket(idle)
+                        return True
+                idle.close()
+        return False
 
+    @synchronized
     def shut_down(self) -> None:
         """Closes the connection, including its copies in forked processes."""
-        with state_lock:
-            if self._socket:
-                # This fails if the socket is not connected.
-                with suppress(OSError):
-                    self._socket.shutdown(socket.SHUT_RDWR)
-            self.close()
+        if self._socket:
+            # This fails if the socket is not connected.
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+        self.close()
 
+    @synchronized
     def close(self) -> None:
         """Closes the connection in this process only."""
-        with state_lock:
-            if self._socket:
-                self._socket.close()
-            _connections.discard(self)
+        if self._socket:
+            self._socket.close()
+        _connections.discard(self)
 
     async def connect(self, waiter: Waiter, timeout: float, may_reuse: bool = True) -> None:
         """Connects to the agent. The response must arrive within `timeout` seconds from now."""
@@ -278,11 +302,15 @@ class Connection:
             if hasattr(socket, option):
                 stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
+    @synchronized
+    def _new_socket(self, family: int) -> socket.socket:
+        self.close()
+        _connections.add(self)
+        self._socket = socket.socket(family)
+        return self._socket
+
     async def _open(self, waiter: Waiter, family: int, peer: Any) -> socket.socket:
-        with state_lock:
-            self.close()
-            _connections.add(self)
-            stream = self._socket = socket.socket(family)
+        stream = self._new_socket(family)
         stream.setblocking(False)
         if family == socket.AF_UNIX and len(os.fsencode(peer)) > _MAX_PATH:
             raise OSError(errno.ENAMETOOLONG, f"path is longer than {_MAX_PATH} bytes")
@@ -344,9 +372,10 @@ class Connection:
         finally:
             self._readers -= 1
 
+    @synchronized
     def receive(self) -> dict[str, Any] | None:
         """Returns the next JSON line, or `None` if it has not arrived yet. Raises `UnavailableError` at EOF."""
-        with state_lock, _expect_connection(), self._reading():
+        with _expect_connection(), self._reading():
             if not self._socket:
                 raise unavailable("the connection is already closed")
             while True:

@@ -20,7 +20,7 @@ from datetime import datetime, timezone
 from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
-from ._connection import Agent, Connection, expect_form, pin, request, state_lock, unavailable
+from ._connection import Agent, Connection, expect_form, pin, request, synchronized, unavailable
 from ._errors import DeadlockError, Error, LostError, UnavailableError, printable, to_number
 from ._waiter import Waiter, block_on
 
@@ -115,6 +115,11 @@ class Request:
         }
 
 
+@synchronized
+def _held_locks() -> list[Lease]:
+    return list(_held)
+
+
 def _is_in_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
@@ -146,6 +151,8 @@ class Lease:
         self.key = options.key
         self._options = replace(options, agent=pin(options.agent))
         self._connection = Connection(self._options.agent)
+        # Without a limit, wait only for an agent that has been reached before. Otherwise a wrong path would hang.
+        self._waits_for_agent = options.limit < math.inf
         self._process = os.getpid()
         self._thread = threading.current_thread()
         self._task: object = None
@@ -161,7 +168,7 @@ class Lease:
         self._finalizer.atexit = False
 
     def check(self) -> float:
-        """Returns the number of seconds until the next holder can acquire the lock, unless the agent renews it.
+        """Returns the number of seconds for which no other holder can acquire the lock, even without a renewal.
 
         Call this before each step of the work. The result can serve as that step's timeout. The call blocks, for at
         most 2 seconds, only if it has to query the agent: when the last known lease has expired, in a forked process,
@@ -203,13 +210,16 @@ class Lease:
         """Waits for the lock. If this raises any exception, the caller must call `_close`."""
         self._task = waiter.task()
         granted = await self._request_until_answered(waiter, plan or {})
-        with state_lock:
-            self._connection.is_inheritable = self._options.inherit
-            _held.add(self)
-            earlier = [lease for lease in _acquired_here.get() if lease() in _held]
-        _acquired_here.set((*earlier, weakref.ref(self)))
+        self._mark_held()
         if "warning" in granted:
             warnings.warn(printable(granted["warning"]), stacklevel=4)
+
+    @synchronized
+    def _mark_held(self) -> None:
+        self._connection.is_inheritable = self._options.inherit
+        _held.add(self)
+        earlier = [lease for lease in _acquired_here.get() if lease() in _held]
+        _acquired_here.set((*earlier, weakref.ref(self)))
 
     async def _request_until_answered(self, waiter: Waiter, plan: Mapping[str, int]) -> dict[str, Any]:
         """Returns the response to the lock request. If the agent restarts, retries the request with the new agent."""
@@ -226,8 +236,8 @@ class Lease:
                 self._update(await self._answer_grant(waiter, "PUT"))
                 return answer
             except UnavailableError as error:
-                # If no agent has ever listened on this path, the path is probably wrong.
-                has_ended = self._connection.peer is not None and not self._connection.has_answer
+                expects_agent = self._waits_for_agent or self._connection.peer is not None
+                has_ended = expects_agent and not self._connection.has_answer
                 if error.kind == "no-files" or not (has_ended or error.kind == "leaving"):
                     raise
                 self._connection.close()
@@ -285,8 +295,7 @@ class Lease:
     async def _request(self, waiter: Waiter, plan: Mapping[str, int], waited_ms: int, may_reuse: bool) -> dict[str, Any]:
         timeout = max(self._options.limit - waited_ms / 1000, 0) + _ANSWER_TIME
         await self._connection.connect(waiter, timeout, may_reuse)
-        with state_lock:
-            held = list(_held)
+        held = _held_locks()
         if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
             owner = "task" if self._task else "thread"
             raise DeadlockError(f"this {owner} already holds {self.key!r}; release it first or set `wait`", "deadlock")
@@ -326,11 +335,12 @@ class Lease:
         # A lost lock is no longer renewed, so the wait ends when its lease expires.
         return self._end is None
 
+    @synchronized
     def _read_reports(self) -> bool:
         """Reads all pending reports and returns whether there were any."""
         has_news = False
         # If the agent has exited, the last known deadline applies.
-        with state_lock, suppress(UnavailableError):
+        with suppress(UnavailableError):
             while (report := self._connection.receive()) is not None:
                 has_news = True
                 # The deadline is relative to the request time, and clocks on different machines drift apart.
@@ -349,16 +359,16 @@ class Lease:
                 raise
             self._end = self._end or str(error)
 
+    @synchronized
     def _update(self, report: dict[str, Any], trusts_deadline: bool = True) -> None:
-        with state_lock:
-            if report.get("event") in ("stop", "lost", "released"):
-                self._end = self._end or printable(report.get("detail", "it was released"))
-            if "deadline_ms" not in report:
-                self._deadline_ms = 0
-            elif trusts_deadline:
-                # An unread report can be older than the latest query response.
-                with expect_form():
-                    self._deadline_ms = max(self._deadline_ms, to_number(report["deadline_ms"]))
+        if report.get("event") in ("stop", "lost", "released"):
+            self._end = self._end or printable(report.get("detail", "it was released"))
+        if "deadline_ms" not in report:
+            self._deadline_ms = 0
+        elif trusts_deadline:
+            # An unread report can be older than the latest query response.
+            with expect_form():
+                self._deadline_ms = max(self._deadline_ms, to_number(report["deadline_ms"]))
 
     async def _release(self, waiter: Waiter, outcome: str = "") -> bool | None:
         """Returns whether the cluster confirmed the release, or `None` if the agent did not receive it.
@@ -392,8 +402,11 @@ class Lease:
     def _close(self) -> None:
         """Cancels the request or releases the lock without waiting for the agent. Does nothing in a forked process."""
         if os.getpid() == self._process:
-            with state_lock:
-                self._end = self._end or "it was released"
-                self._connection.shut_down()
-                self._finalizer.detach()
-                _held.discard(self)
+            self._mark_closed()
+
+    @synchronized
+    def _mark_closed(self) -> None:
+        self._end = self._end or "it was released"
+        self._connection.shut_down()
+        self._finalizer.detach()
+        _held.discard(self)

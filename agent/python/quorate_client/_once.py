@@ -196,6 +196,8 @@ async def _record_late(finished: Lease, waiter: Waiter, outcome: str) -> bool:
     options = replace(finished._options, priority=255, wait=_RECORD_TIME, inherit=False, metadata={LATE_RECORD: "true"})
     while True:
         lease = Lease(options)
+        # This loop waits for the next agent, but only for as long as the finished run's lease lasts.
+        lease._waits_for_agent = False
         try:
             if not await begin(lease, waiter, {"due_ms": finished._due_ms}):
                 return True

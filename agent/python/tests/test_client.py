@@ -14,6 +14,7 @@ import itertools
 import json
 import os
 import pickle
+import random
 import re
 import select
 import signal
@@ -277,8 +278,28 @@ class ClientTest(AgentTest):
         quorate_client.lock("k", agent=Agent(agent.socket)).release()
         agent.kill()
         with self.assertRaises(quorate_client.UnavailableError) as raised:
-            quorate_client.lock("k", wait=TIMEOUT, agent=Agent(agent.socket))
+            quorate_client.lock("k", agent=Agent(agent.socket))
         self.assertEqual(raised.exception.kind, "no-agent")
+
+    def test_limited_wait_includes_the_start_of_the_agent(self) -> None:
+        agent = Agent(str(self.folder / "late.sock"))
+        began = time.monotonic()
+        with self.assertRaises(UnavailableError) as raised:
+            quorate_client.lock("k", wait=0.5, agent=agent)
+        self.assertEqual(raised.exception.kind, "no-agent")
+        self.assertGreater(time.monotonic() - began, 0.45)
+
+        async def take_in_task() -> None:
+            async with aio.lock("task", wait=TIMEOUT, agent=agent) as lock:
+                lock.check()
+
+        with ThreadPoolExecutor() as threads:
+            blocking = threads.submit(quorate_client.lock, "k", wait=TIMEOUT, agent=agent)
+            task = threads.submit(asyncio.run, take_in_task())
+            time.sleep(0.5)
+            self.start("late", "--dev")
+            self.assertTrue(blocking.result().release())
+            task.result()
 
     def test_request_is_repeated_when_idle_connection_breaks_during_request(self) -> None:
         lock = quorate_client.lock("k")
@@ -506,6 +527,30 @@ class ClientTest(AgentTest):
                 hold()
             quorate_client.lock("any", wait=15).release()
 
+    def test_other_threads_go_on_when_signal_handler_raises_during_check(self) -> None:
+        class Expired(Exception):
+            pass
+
+        def expire(*_: object) -> None:
+            raise Expired
+
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, expire))
+        # A signal can come between the creation of a coroutine and its start.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        delays = random.Random(1)
+        with quorate_client.lock("signals") as lock:
+            # Only real signals reach every point at which the interpreter runs a handler.
+            for _ in range(2000):
+                with suppress(Expired):
+                    signal.setitimer(signal.ITIMER_REAL, delays.uniform(0.0001, 0.001))
+                    while True:
+                        lock.check()
+
+        other = threading.Thread(target=lambda: quorate_client.lock("other thread").release(), daemon=True)
+        other.start()
+        other.join(TIMEOUT)
+        self.assertFalse(other.is_alive())
+
     def test_lock_is_released_with_warning_when_nothing_refers_to_it(self) -> None:
         with self.assertWarnsRegex(RuntimeWarning, "no longer referenced"):
             quorate_client.lock("forgotten")
@@ -724,6 +769,13 @@ class OnceTest(AgentTest):
         first = self.start("restarted", "--dev")
         self.assertTrue(quorate_client.once("k", work, due=1, ttl=30, agent=Agent(first.socket)))
         self.assertFalse(quorate_client.once("k", Lock.check, due=1, agent=Agent(first.socket)))
+
+    def test_late_record_waits_for_next_agent_only_until_lease_ends(self) -> None:
+        agent = self.start("gone", "--dev")
+        began = time.monotonic()
+        with self.assertWarnsRegex(RuntimeWarning, "may not have been recorded"):
+            quorate_client.once("k", lambda _: agent.kill(), within=1, ttl=8, agent=Agent(agent.socket))
+        self.assertLess(time.monotonic() - began, 50)
 
     def test_waiting_run_gives_way_when_late_record_is_queued_behind_it(self) -> None:
         order = []
