@@ -32,6 +32,23 @@ enum Scope {
     Token(String),
 }
 
+/// Whether a client may read the errors of the application's work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorText {
+    Shown,
+    Hidden,
+}
+
+impl ErrorText {
+    /// Replaces a hidden error with the way to read it. `command` is the subcommand of `quorate` that shows it.
+    pub(crate) fn redact(self, error: &mut String, command: &str) {
+        if self == Self::Hidden {
+            *error =
+                format!("(hidden without a token; run `quorate {command}` on this host to see the error)");
+        }
+    }
+}
+
 impl Access {
     /// Grants full access to every process that can open the Unix socket, so the file's permissions decide.
     ///
@@ -56,6 +73,9 @@ impl Access {
     }
 
     /// Grants read-only access, for TCP on a loopback address.
+    ///
+    /// Every user of the machine can connect there. So a client sees which work is failing, but not the text
+    /// of its error, which can contain a secret.
     pub fn read_only() -> Self {
         Self::new(Scope::Reading)
     }
@@ -97,6 +117,14 @@ impl Access {
 
     pub(crate) fn has_only_probes(&self) -> bool {
         self.scope == Scope::Probes
+    }
+
+    /// Returns what a client that has passed [`check_rights`](Self::check_rights) may read of an error.
+    pub(crate) const fn error_text(&self) -> ErrorText {
+        match self.scope {
+            Scope::Socket | Scope::Token(_) => ErrorText::Shown,
+            Scope::Probes | Scope::Reading => ErrorText::Hidden,
+        }
     }
 
     /// Returns whether a closed connection proves that the peer closed it, rather than the network.

@@ -1,5 +1,6 @@
 //! `GET /v1/failures`: the jobs, shards and elections that need an operator.
 
+use crate::access::ErrorText;
 use crate::body::{self, Body};
 use crate::jobs::unix_ms;
 use crate::node::{JSON, Nodes, Unanswered};
@@ -27,8 +28,10 @@ pub(crate) struct Attempts {
     next_attempt_ms: Option<u64>,
 }
 
-impl From<Failure> for Attempts {
-    fn from(failure: Failure) -> Self {
+impl Attempts {
+    pub(crate) fn new(mut failure: Failure, error_text: ErrorText) -> Self {
+        error_text.redact(&mut failure.error, "failures");
+
         Self {
             attempts: failure.attempts,
             error: failure.error,
@@ -56,10 +59,21 @@ pub(crate) struct FailingList {
 }
 
 impl FailingList {
-    fn push(&mut self, name: String, failure: Failure) {
+    pub(crate) fn new(failures: Failures, error_text: ErrorText) -> Self {
+        let mut list = Self {
+            failing: failures.count,
+            failures: Vec::new(),
+        };
+        for (name, failure) in failures.first {
+            list.push(name, failure, error_text);
+        }
+        list
+    }
+
+    fn push(&mut self, name: String, failure: Failure, error_text: ErrorText) {
         self.failures.push(Failing {
             name,
-            attempts: failure.into(),
+            attempts: Attempts::new(failure, error_text),
         });
     }
 
@@ -70,19 +84,6 @@ impl FailingList {
         Some(format!(
             "{count} {what} failing: {names}; run `quorate {command}` to see why"
         ))
-    }
-}
-
-impl From<Failures> for FailingList {
-    fn from(failures: Failures) -> Self {
-        let mut list = Self {
-            failing: failures.count,
-            failures: Vec::new(),
-        };
-        for (name, failure) in failures.first {
-            list.push(name, failure);
-        }
-        list
     }
 }
 
@@ -143,19 +144,19 @@ fn first_names<'a>(names: impl Iterator<Item = &'a String>, count: usize) -> Opt
 }
 
 /// Returns everything that is failing anywhere in the cluster.
-pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
+pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Response<Body>, Problem> {
     // Take the snapshot of the members first: a replica that does not answer may no longer be one afterwards.
     let nodes = Nodes::new(cluster).await?;
     let (runs, failures) = future::zip(cluster.list_jobs(), cluster.list_failures()).await;
     let runs = runs.map_err(|error| Problem::of_lock(&error, cluster))?;
 
     let mut report = Report {
-        elections: failures.elections.into(),
+        elections: FailingList::new(failures.elections, error_text),
         unanswered: nodes.unanswered(failures.unanswered),
         ..Report::default()
     };
     for (name, shards) in failures.shards {
-        let shards = shards.into();
+        let shards = FailingList::new(shards, error_text);
         report.shards.push(ShardSet { name, shards });
     }
     for (key, run) in runs {
@@ -168,7 +169,7 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
         }
         if let Some(failure) = run.failure {
             report.jobs.failing += 1;
-            report.jobs.push(key, failure);
+            report.jobs.push(key, failure, error_text);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Requests about scheduled jobs.
 
+use crate::access::ErrorText;
 use crate::body::{self, Body};
 use crate::failures::Attempts;
 use crate::problem::{Problem, Queueing};
@@ -116,7 +117,7 @@ struct Record {
 }
 
 impl Record {
-    fn new(key: String, run: LastRun) -> Self {
+    fn new(key: String, run: LastRun, error_text: ErrorText) -> Self {
         Self {
             key,
             due_ms: unix_ms(run.due),
@@ -126,7 +127,7 @@ impl Record {
             host: run.host,
             took_ms: run.took.map(|took| took.as_millis()),
             last_success_ms: run.last_success.map(unix_ms),
-            failure: run.failure.map(Attempts::from),
+            failure: run.failure.map(|failure| Attempts::new(failure, error_text)),
             missed_ms: run.missed.map(unix_ms),
             missed: run.missed.map(|due| WallTime::from(due).to_string()),
         }
@@ -134,7 +135,11 @@ impl Record {
 }
 
 /// Returns one line for each job whose key begins with `prefix`.
-pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<Body>, Problem> {
+pub(crate) async fn list(
+    cluster: &Cluster,
+    prefix: String,
+    error_text: ErrorText,
+) -> Result<Response<Body>, Problem> {
     let runs = cluster
         .list_jobs()
         .await
@@ -143,7 +148,7 @@ pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<B
     let lines = runs
         .into_iter()
         .filter(move |(key, _)| key.starts_with(&prefix))
-        .map(|(key, run)| body::line(&Record::new(key, run)));
+        .map(move |(key, run)| body::line(&Record::new(key, run, error_text)));
     Ok(body::lines(stream::iter(lines)))
 }
 
@@ -193,7 +198,11 @@ pub(crate) async fn run_now(
 }
 
 /// Removes a job's record and returns it.
-pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
+pub(crate) async fn remove(
+    cluster: &Cluster,
+    key: String,
+    error_text: ErrorText,
+) -> Result<Response<Body>, Problem> {
     let job = cluster.job(&key).wait(REMOVAL_WAIT);
     let removal = async {
         let last = job.last_run().await?;
@@ -208,6 +217,6 @@ pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Bo
         return Err(Problem::not_found(format!("no run recorded for {key:?}")));
     };
 
-    let record = Record::new(key, last);
+    let record = Record::new(key, last, error_text);
     Ok(body::json(StatusCode::OK, "application/json", &record))
 }

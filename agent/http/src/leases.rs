@@ -20,6 +20,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use subtle::ConstantTimeEq as _;
 
+/// A time daemon can slow a client's clock by one part in this many, which is chrony's default limit.
+const MAX_SLEW: u32 = 12;
+
 /// The locks that are held for clients.
 #[derive(Default)]
 pub(crate) struct Leases {
@@ -156,6 +159,7 @@ impl Leases {
         let first = body::line(&Line {
             event: "granted",
             secret: Some(&secret),
+            ttl_ms: Some(lease.ttl().as_millis()),
             due_ms: due.map(jobs::unix_ms),
             warning: api.warning.as_deref(),
             ..Line::new(&lease, state, clock, &api.cluster)
@@ -464,6 +468,14 @@ impl Drop for Connection {
     }
 }
 
+/// Returns the deadline that a client is given for a lease that ends at `until`.
+///
+/// The client times the rest of the lease by the system's clock. Even if a time daemon slows that clock from
+/// now on, it reaches this deadline before the lease ends.
+fn client_deadline(until: Duration, now: Duration) -> Duration {
+    until - until.saturating_sub(now) / MAX_SLEW
+}
+
 /// Converts times to a client's clock.
 ///
 /// The client read its clock before sending the request, so its deadlines are early by the request's transit
@@ -477,11 +489,11 @@ pub(crate) struct ClientClock {
 }
 
 impl ClientClock {
-    /// Converts a time from the node's clock, given the current readings of that and of the system's clock.
-    fn convert(self, time: Duration, now: Duration, system_now: Duration) -> Option<u64> {
+    /// Converts a deadline from the node's clock, given the current readings of that and of the system's clock.
+    fn convert(self, deadline: Duration, now: Duration, system_now: Duration) -> Option<u64> {
         // A lock can be held for weeks, so its age has to come from a clock that has the same rate as the client's.
         let age = system_now.saturating_sub(self.arrived);
-        let since_arrival = age.saturating_add(time).saturating_sub(now);
+        let since_arrival = age.saturating_add(deadline).saturating_sub(now);
         let since_arrival_ms = u64::try_from(since_arrival.as_millis()).unwrap_or(u64::MAX);
         Some(self.now_ms?.saturating_add(since_arrival_ms))
     }
@@ -496,6 +508,9 @@ struct Line<'a> {
     /// Only set in the first line.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<&'a str>,
+    /// The length of the lease, which the agent chooses if the request names none. Only set in the first line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl_ms: Option<u128>,
     /// Only set in the first line, and only for a run's lock.
     #[serde(skip_serializing_if = "Option::is_none")]
     due_ms: Option<u64>,
@@ -504,7 +519,7 @@ struct Line<'a> {
     /// The reason as a sentence.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
-    /// When the next holder can get the lock, on the client's clock.
+    /// When the client must have stopped, on the client's clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     deadline_ms: Option<u64>,
     /// The time left until the deadline.
@@ -525,17 +540,19 @@ impl<'a> Line<'a> {
         // In this order, a pause between the readings makes the deadline earlier.
         let system_now = cluster.system_now();
         let now = cluster.now();
-        let left = until.unwrap_or_default().saturating_sub(now);
+        let deadline = until.map(|until| client_deadline(until, now));
+        let left = deadline.unwrap_or_default().saturating_sub(now);
 
         Self {
             event,
             key: lease.key(),
             token: lease.token().to_string(),
             secret: None,
+            ttl_ms: None,
             due_ms: None,
             reason,
             detail: reason.map(|reason| reason.to_string()),
-            deadline_ms: until.and_then(|until| clock.convert(until, now, system_now)),
+            deadline_ms: deadline.and_then(|deadline| clock.convert(deadline, now, system_now)),
             left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             warning: None,
         }

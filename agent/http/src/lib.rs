@@ -266,7 +266,7 @@ impl Api {
                     // Boxing keeps this large future out of every request's future.
                     Box::pin(jobs::run_now(&self.cluster, decode(key)?, which, caller)).await
                 }
-                Method::DELETE => jobs::remove(&self.cluster, decode(key)?).await,
+                Method::DELETE => jobs::remove(&self.cluster, decode(key)?, self.access.error_text()).await,
                 _ => Err(Problem::method("POST, DELETE")),
             };
         }
@@ -323,6 +323,7 @@ impl Api {
         query: &Query<'_>,
     ) -> Result<Response<Body>, Problem> {
         let is_get = matches!(*method, Method::GET | Method::HEAD);
+        let error_text = self.access.error_text();
 
         match path {
             "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/failures" | "/v1/entities" | "/v1/status"
@@ -339,15 +340,20 @@ impl Api {
                 locks::list(&self.cluster, keys).await
             }
             "/v1/status" => status::status(self).await,
-            "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix").unwrap_or_default()).await,
-            "/v1/shards" => shards::list(&self.cluster).await,
-            "/v1/failures" => Box::pin(failures::list(&self.cluster)).await,
+            "/v1/jobs" => {
+                let prefix = query.text("prefix").unwrap_or_default();
+                jobs::list(&self.cluster, prefix, error_text).await
+            }
+            "/v1/shards" => shards::list(&self.cluster, error_text).await,
+            "/v1/failures" => Box::pin(failures::list(&self.cluster, error_text)).await,
             "/v1/entities" => {
                 entities::list(&self.cluster, query.text("topic"), query.number("limit")?).await
             }
             "/v1/members" => node::members(&self.cluster).await,
-            "/v1/events" if query.text("recent").is_some() => Ok(node::recent_events(&self.cluster)),
-            "/v1/events" => Ok(node::events(&self.cluster)),
+            "/v1/events" if query.text("recent").is_some() => {
+                Ok(node::recent_events(&self.cluster, error_text))
+            }
+            "/v1/events" => Ok(node::events(&self.cluster, error_text)),
             _ => Err(Problem::not_found(format!("unknown path {path:?}"))),
         }
     }

@@ -1,5 +1,6 @@
 //! Requests about the node and its members.
 
+use crate::access::ErrorText;
 use crate::body::{self, Body};
 use crate::problem::Problem;
 use bytes::Bytes;
@@ -175,7 +176,11 @@ struct EventLine {
     event: ClusterEvent,
 }
 
-fn event_line(event: ClusterEvent, age: Duration) -> Bytes {
+fn event_line(mut event: ClusterEvent, age: Duration, error_text: ErrorText) -> Bytes {
+    if let ClusterEvent::RunFailed { error, .. } = &mut event {
+        error_text.redact(error, "failures");
+    }
+
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     body::line(&EventLine {
         time_ms: u64::try_from(now.saturating_sub(age).as_millis()).unwrap_or(u64::MAX),
@@ -185,23 +190,23 @@ fn event_line(event: ClusterEvent, age: Duration) -> Bytes {
 }
 
 /// Returns the recent events, oldest first.
-pub(crate) fn recent_events(cluster: &Cluster) -> Response<Body> {
+pub(crate) fn recent_events(cluster: &Cluster, error_text: ErrorText) -> Response<Body> {
     let events = cluster.events().recent();
     let now = cluster.now();
 
     let lines: Vec<_> = events
         .into_iter()
-        .map(|(time, event)| event_line(event, now.saturating_sub(time)))
+        .map(|(time, event)| event_line(event, now.saturating_sub(time), error_text))
         .collect();
     body::lines(stream::iter(lines))
 }
 
 /// Returns a stream of all future events. It ends when the node starts to leave.
-pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
+pub(crate) fn events(cluster: &Cluster, error_text: ErrorText) -> Response<Body> {
     let events = cluster.events().without_initial_joins();
     body::lines(stream::unfold(
         (cluster.clone(), events),
-        |(cluster, mut events)| async move {
+        move |(cluster, mut events)| async move {
             let end = async {
                 cluster.leaving().await;
                 None
@@ -209,7 +214,7 @@ pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
 
             // Poll the events first, so that the last ones are not lost.
             let event = future::or(events.next(), end).await?;
-            Some((event_line(event, Duration::ZERO), (cluster, events)))
+            Some((event_line(event, Duration::ZERO, error_text), (cluster, events)))
         },
     ))
 }

@@ -1,5 +1,6 @@
 //! `GET /v1/shards`.
 
+use crate::access::ErrorText;
 use crate::body::{self, Body};
 use crate::failures::FailingList;
 use crate::node::Nodes;
@@ -35,7 +36,7 @@ struct Replica {
 }
 
 /// Returns one line for each set of shards.
-pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
+pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Response<Body>, Problem> {
     let sets = cluster
         .list_shards()
         .await
@@ -58,7 +59,7 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
             unowned: info.unowned,
             unowned_names: info.unowned_names.into_iter().take(MAX_NAMES).collect(),
             moves: info.moves,
-            failing: info.failing.into(),
+            failing: FailingList::new(info.failing, error_text),
             unanswered: info.unanswered,
         })
     });

@@ -199,8 +199,12 @@ struct StatusResponse {
 /// Returns the node's full status, the summary for people and probes, and any warnings.
 pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let cluster = &api.cluster;
-    let (state, not_ready) = examine(api).await?;
+    let (mut state, not_ready) = examine(api).await?;
     let ready = not_ready.is_none();
+
+    for failed in &mut state.health.failed_loops {
+        api.access.error_text().redact(&mut failed.error, "status");
+    }
 
     // The reason for not being ready is often the consensus problem itself, which should appear only once.
     let mut warnings: Vec<String> = Vec::new();

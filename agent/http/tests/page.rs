@@ -2,14 +2,18 @@
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::{BodyExt as _, Empty, Full};
+use quorate::messages::HandlerError;
 use quorate::{Cluster, Config, Locks, SecretKey};
 use quorate_http::{Access, Api, Body};
 use serde_json::{Value, json};
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use tower_service::Service as _;
+
+/// Every `GET` carries this token. It has no effect on a service that takes none.
+const TOKEN: &str = "token";
 
 async fn start_with(config: Config) -> Cluster {
     let config = config.key(SecretKey::generate().expect("random bytes"));
@@ -25,9 +29,18 @@ async fn post_lock(cluster: &Cluster) -> Response<Body> {
 }
 
 async fn get(api: &mut Api, path: &str) -> Response<Body> {
-    let request = Request::get(path).body(Empty::<Bytes>::new());
-    let answer = api.call(request.expect("a path")).await;
+    let request = Request::get(path).header("host", "localhost");
+    let request = request.header("authorization", format!("Bearer {TOKEN}"));
+    let answer = api
+        .call(request.body(Empty::<Bytes>::new()).expect("a path"))
+        .await;
     answer.expect("the service never fails")
+}
+
+/// Returns the next line of a stream.
+async fn next_line(body: &mut Body) -> String {
+    let frame = body.frame().await.expect("another line").expect("a body");
+    String::from_utf8(frame.into_data().expect("data").to_vec()).expect("UTF-8")
 }
 
 async fn text(response: Response<Body>) -> String {
@@ -310,4 +323,111 @@ async fn status_warns_about_a_loop_that_has_ended() {
         warning.contains(r#"stopped running the job "report": period"#),
         "{warning}"
     );
+}
+
+#[tokio::test]
+async fn error_text_needs_the_socket_or_a_token() {
+    const SECRET: &str = "made-up-password";
+    const HINT: &str = "hidden without a token";
+    fn fail() -> Result<(), HandlerError> {
+        Err(SECRET.into())
+    }
+
+    let nodes = quorate::start_test_nodes(Config::default(), 1).await;
+    let cluster = nodes.expect("a free port").remove(0);
+    let mut anonymous = quorate_http::api(&cluster, Access::read_only());
+    let mut events = get(&mut anonymous, "/v1/events").await.into_body();
+
+    // One failure of each kind. The last loop ends at once, with an error about its period.
+    let period = Duration::from_hours(10 * 365 * 24);
+    let job = cluster.job("job").every(period).max_delay(period);
+    let (shards, election) = (cluster.named_shards("set", ["shard"]), cluster.elect("election"));
+    tokio::spawn(job.run(async |_, _| fail()));
+    tokio::spawn(shards.run(async |_, _| fail()));
+    tokio::spawn(election.lead(async |_| fail()));
+    let invalid = cluster.job("invalid").every(Duration::ZERO);
+    let ended = invalid.run(async |_, _| fail()).await;
+    let loop_error = ended.expect_err("a period of zero").to_string();
+
+    let check_routes = async {
+        for (path, error, count) in [
+            ("/v1/jobs", SECRET, 1),
+            ("/v1/shards", SECRET, 1),
+            ("/v1/failures", SECRET, 3),
+            ("/v1/events?recent", SECRET, 2),
+            ("/v1/status", &loop_error, 2),
+        ] {
+            for access in [Access::unix_socket(), Access::token(TOKEN)] {
+                let mut api = quorate_http::api(&cluster, access);
+                while text(get(&mut api, path).await).await.matches(error).count() < count {
+                    sleep(Duration::from_millis(20)).await;
+                }
+            }
+
+            // A failure can be missing from a list while its work moves or starts again.
+            loop {
+                let body = text(get(&mut anonymous, path).await).await;
+                assert!(!body.contains(error), "{path}: {body}");
+                if body.matches(HINT).count() >= count {
+                    break;
+                }
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+
+        loop {
+            let line = next_line(&mut events).await;
+            assert!(!line.contains(SECRET), "{line}");
+            if line.contains(HINT) {
+                break;
+            }
+        }
+    };
+    timeout(Duration::from_secs(60), check_routes)
+        .await
+        .expect("each route shows its failures");
+
+    for path in [
+        "/",
+        "/readyz",
+        "/metrics",
+        "/v1/members",
+        "/v1/entities",
+        "/v1/locks",
+        "/v1/locks/job",
+    ] {
+        let body = text(get(&mut anonymous, path).await).await;
+        assert!(!body.contains(SECRET), "{path}: {body}");
+    }
+}
+
+#[tokio::test]
+async fn each_deadline_comes_in_time_for_a_clock_that_is_a_twelfth_slow() {
+    let nodes = quorate::start_test_nodes(Config::default(), 1).await;
+    let cluster = nodes.expect("a free port").remove(0);
+    let mut api = quorate_http::api(&cluster, Access::unix_socket());
+
+    let began = Instant::now();
+    let request = Request::post("/v1/locks/k").body(Full::<Bytes>::from(r#"{"now_ms":0,"ttl_ms":12000}"#));
+    let answer = api.call(request.expect("a path")).await;
+    let mut stream = answer.expect("the service never fails").into_body();
+
+    // No lease has more than 12 s left, which such a clock counts as 11 s.
+    let check = |line: String, event: &str, asked_at: Instant| {
+        let line: Value = serde_json::from_str(&line).expect("JSON");
+        let [left, deadline] =
+            ["left_ms", "deadline_ms"].map(|name| Duration::from_millis(line[name].as_u64().expect(name)));
+        assert_eq!(line["event"], event);
+        assert!(left <= Duration::from_secs(11), "{line}");
+        assert!(deadline <= asked_at.elapsed() + Duration::from_secs(11), "{line}");
+        line
+    };
+
+    let granted = check(next_line(&mut stream).await, "granted", began);
+    let token = granted["token"].as_str().expect("a token");
+    let asked_at = Instant::now();
+    let state = get(&mut api, &format!("/v1/leases/{token}?now_ms=0")).await;
+    check(text(state).await, "renewed", asked_at);
+
+    check(next_line(&mut stream).await, "renewed", began);
 }

@@ -2,7 +2,7 @@
 
 use super::ancestors::{self, Nesting};
 use super::held::Held;
-use super::job::Job;
+use super::job::{Job, USUAL_TTL};
 use super::lease::{Lease, Line, now_ms};
 use super::processes::TOKEN_VARIABLE;
 use super::signals::{Signals, is_init};
@@ -51,6 +51,7 @@ impl core::error::Error for Interrupted {}
 struct Grant {
     token: String,
     secret: String,
+    ttl_ms: Option<u64>,
     warning: Option<Text>,
 }
 
@@ -163,7 +164,7 @@ async fn request_lock<'a>(
     };
 
     let mut lines = Lines::new(response);
-    let granted: Value = next_line(job, &mut lines).await?;
+    let granted: Value = next_line(&mut lines, ANSWER_TIMEOUT).await?;
     let grant = Grant::deserialize(&granted)?;
     let line = Line::deserialize(&granted)?;
 
@@ -190,8 +191,9 @@ async fn request_lock<'a>(
         .await
         .ok()
         .context(NO_ANSWER)??;
-    let mut lease = Lease::new(&line, job);
-    await_long_lease(job, &mut lease, &mut lines).await?;
+    let ttl = grant.ttl_ms.map_or(USUAL_TTL, Duration::from_millis);
+    let mut lease = Lease::new(&line, ttl, job);
+    await_long_lease(&mut lease, &mut lines).await?;
 
     Ok(Held {
         job,
@@ -221,11 +223,8 @@ fn outer_token() -> Option<u64> {
     std::env::var(TOKEN_VARIABLE).ok()?.parse().ok()
 }
 
-async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines) -> anyhow::Result<T> {
-    let line = timeout(job.ttl.max(ANSWER_TIMEOUT), lines.next())
-        .await
-        .ok()
-        .context(NO_ANSWER)??;
+async fn next_line<T: serde::de::DeserializeOwned>(lines: &mut Lines, limit: Duration) -> anyhow::Result<T> {
+    let line = timeout(limit, lines.next()).await.ok().context(NO_ANSWER)??;
     line.ok_or_else(|| NoAgent("the agent stopped".to_owned()).into())
 }
 
@@ -250,7 +249,7 @@ async fn connect_for_command(job: &Job, lease_path: &str) -> anyhow::Result<Owne
 
 /// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and
 /// with a witness no lease outlasts the coordinator's mandate.
-async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
+async fn await_long_lease(lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
     let needed = lease.needed_ms();
     let mut short_leases = 0;
     let mut last_end = 0;
@@ -278,7 +277,7 @@ async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> an
              lower --kill-after, or raise max_ttl on all replicas"
         );
 
-        let line: Line = next_line(job, lines).await?;
+        let line: Line = next_line(lines, lease.ttl.max(ANSWER_TIMEOUT)).await?;
         if line.deadline_ms.is_none() || line.event == "stop" {
             return Err(lost_before_start());
         }

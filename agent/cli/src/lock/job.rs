@@ -8,6 +8,8 @@ use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
+/// The lease that an agent chooses if its settings are the defaults.
+pub(super) const USUAL_TTL: Duration = Duration::from_secs(15);
 /// The default of `--kill-after`, if the lease is long enough.
 const KILL_AFTER: Duration = Duration::from_secs(5);
 /// How long this process has to confirm a grant, in milliseconds. A paused waiter blocks the lock for this
@@ -17,9 +19,10 @@ const CONFIRM_MS: u64 = 4000;
 /// A command, the name of its lock, and how it is stopped.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Job {
-    /// Lease duration, which is how long others have to wait if this machine dies.
-    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate_core::internal::parse_duration)]
-    pub(super) ttl: Duration,
+    /// Lease duration, which is how long others have to wait if this machine dies. Default: the agent's
+    /// lock_ttl, which is 15s, or max_ttl if that is less.
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::internal::parse_duration)]
+    ttl: Option<Duration>,
     /// What to do with the command if the lock is lost.
     #[arg(long, value_enum, default_value = "term", ignore_case = true)]
     pub(super) on_lost: OnLost,
@@ -60,8 +63,9 @@ pub(super) enum OnLost {
 }
 
 impl Job {
-    pub(super) fn kill_after(&self) -> Duration {
-        self.kill_after.unwrap_or(KILL_AFTER.min(self.ttl / 3))
+    /// Returns the time between SIGTERM and SIGKILL for a lease of this length.
+    pub(super) fn kill_after(&self, ttl: Duration) -> Duration {
+        self.kill_after.unwrap_or(KILL_AFTER.min(ttl / 3))
     }
 
     pub(super) const fn reports_wait(&self) -> bool {
@@ -70,8 +74,9 @@ impl Job {
 
     /// Checks that the flags are consistent.
     pub(super) fn check(&self) -> Result<(), String> {
-        let kill_after = self.kill_after();
-        let ttl = self.ttl;
+        // If the agent chooses a lease that is too short, that shows once the lock is granted.
+        let ttl = self.ttl.unwrap_or(USUAL_TTL);
+        let kill_after = self.kill_after(ttl);
         if kill_after <= ttl / 3 {
             return Ok(());
         }
@@ -101,7 +106,7 @@ impl Job {
         fields["metadata"]["command"] = program.into();
         fields["metadata"]["pid"] = std::process::id().to_string().into();
 
-        fields["ttl_ms"] = millis(self.ttl).into();
+        fields["ttl_ms"] = self.ttl.map(millis).into();
         fields["confirm_ms"] = CONFIRM_MS.into();
         fields["wait_ms"] = wait_ms.into();
         fields["now_ms"] = now_ms().into();

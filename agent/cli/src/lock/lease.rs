@@ -6,10 +6,11 @@ use super::plan::Plan;
 use crate::client::answers::Text;
 use nix::time::{ClockId, clock_gettime};
 use serde::Deserialize;
+use std::time::Duration;
 
-/// The command is killed a tenth of the TTL before the lease ends, but no more than this many milliseconds
-/// before.
-const MAX_MARGIN_MS: u64 = 1000;
+/// The command is killed this fraction of the TTL before the deadline. Together with the twelfth that the agent
+/// holds back, that is a tenth of the TTL before the lease ends.
+const MARGIN_DIVISOR: u32 = 60;
 
 /// A clock that keeps running while the machine is suspended. The agent's deadlines follow it.
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -41,6 +42,7 @@ pub(super) struct Line {
 /// A lease, which determines when the command has to stop.
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
+    pub(super) ttl: Duration,
     deadline_ms: u64,
     /// The time that the command gets between SIGTERM and SIGKILL, or `None` if it keeps running after the
     /// lock is lost.
@@ -52,17 +54,18 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(granted: &Line, job: &Job) -> Self {
+    pub(super) fn new(granted: &Line, ttl: Duration, job: &Job) -> Self {
         let notice_ms = match job.on_lost {
-            OnLost::Term => Some(millis(job.kill_after())),
+            OnLost::Term => Some(millis(job.kill_after(ttl))),
             OnLost::Kill => Some(0),
             OnLost::Ignore => None,
         };
 
         let mut lease = Self {
+            ttl,
             deadline_ms: 0,
             notice_ms,
-            margin_ms: (millis(job.ttl) / 10).min(MAX_MARGIN_MS),
+            margin_ms: millis(ttl / MARGIN_DIVISOR),
             stop: None,
         };
         lease.update(granted);
@@ -88,10 +91,11 @@ impl Lease {
     }
 
     /// Returns how much of the lease must be left to start the command, in milliseconds. The next renewal
-    /// comes after a third of the lease, and the command must not have to stop before then.
+    /// comes after a third of the lease, which is 4/11 of the time until the agent's deadline. The command must
+    /// not have to stop before then.
     pub(super) fn needed_ms(&self) -> u64 {
         self.notice_ms
-            .map_or(0, |notice| (notice + self.margin_ms) * 3 / 2)
+            .map_or(0, |notice| (notice + self.margin_ms) * 11 / 7)
     }
 
     /// Returns whether the command has to be stopped now.

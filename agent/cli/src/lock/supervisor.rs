@@ -68,7 +68,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
         watchdog: Option<Watchdog>,
     ) -> Self {
         let limit_ms = held.job.timeout.map_or(u64::MAX, millis);
-        let notice_ms = millis(held.job.kill_after());
+        let notice_ms = millis(held.job.kill_after(held.lease.ttl));
         let kill_at = now_ms().saturating_add(limit_ms).saturating_add(notice_ms);
 
         Self {

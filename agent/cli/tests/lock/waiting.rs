@@ -85,6 +85,43 @@ fn command_runs_when_only_a_short_ttl_is_given() {
 }
 
 #[test]
+fn agent_chooses_the_lease_when_no_ttl_is_given() {
+    for (variable, value, ttl_ms) in [
+        ("QUORATE_MAX_TTL", "6s", 6000),
+        ("QUORATE_LOCK_TTL", "20s", 20_000),
+    ] {
+        let folder = Folder::new();
+        fs::write(folder.path("witness"), quorate::witness::RELEASED).expect("a file");
+        let witness = format!("file:{}", folder.path("witness").display());
+
+        let mut command = quorate();
+        command.env(variable, value).env("QUORATE_INSECURE", "true");
+        let args = ["--witness", &witness, "--bind", "127.0.0.1:0"];
+        let agent = Agent::start_with(command, folder.path("agent.sock"), &args);
+        agent.wait_until_ready();
+
+        for subcommand in [&["lock"][..], &["once", "--catch-up"]] {
+            let mut command = quorate();
+            command.env("QUORATE_SOCKET", &agent.socket).args(subcommand);
+            command.args([
+                "k",
+                "--",
+                env!("CARGO_BIN_EXE_quorate"),
+                "locks",
+                "show",
+                "k",
+                "--json",
+            ]);
+
+            let output = command.output().expect("a command");
+            assert!(output.status.success(), "{output:?}");
+            let lock: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+            assert_eq!(lock["holders"][0]["ttl_ms"], ttl_ms);
+        }
+    }
+}
+
+#[test]
 fn command_does_not_start_when_token_is_no_number() {
     let folder = Folder::new();
     let listener = UnixListener::bind(folder.path("agent.sock")).expect("a socket");
