@@ -43,7 +43,7 @@ pub(crate) enum Inspect {
     Keys(View),
     /// Print a one-line health check for a monitoring system. Exits with 0 (OK), 1 (warning), 2 (critical) or
     /// 3 (unknown).
-    Check(Client),
+    Check(check::Check),
     /// Diagnose common problems with DNS, the port, key, clock, network, witness and quorum. Exits with 1 if
     /// it finds any.
     Doctor(doctor::Doctor),
@@ -80,7 +80,7 @@ pub(crate) fn run(command: &Inspect) -> anyhow::Result<ExitCode> {
             Inspect::Entities(args) => entities::run(args).await?,
             Inspect::Events(view) => events(view).await?,
             Inspect::Keys(view) => keys(view).await?,
-            Inspect::Check(client) => return check::run(client).await,
+            Inspect::Check(args) => return check::run(args).await,
             Inspect::Doctor(args) => return doctor::run(args).await,
         }
         Ok(ExitCode::SUCCESS)

@@ -4,12 +4,23 @@ use super::{failures, summary};
 use crate::client::Client;
 use crate::client::answers::{ConsensusProblem, Status};
 use anyhow::Context as _;
+use clap::Args;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
 /// An agent that does not answer within this time counts as missing.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub(crate) struct Check {
+    /// Check only whether this agent can take locks, and ignore all warnings, such as a failing job. Use this
+    /// to wait for an agent after starting it.
+    #[arg(long)]
+    ready: bool,
+    #[command(flatten)]
+    client: Client,
+}
 
 /// The result of a check. The discriminants are the exit codes that monitoring systems expect.
 #[derive(Clone, Copy, Debug)]
@@ -31,10 +42,11 @@ impl Severity {
     }
 }
 
-pub(super) async fn run(client: &Client) -> anyhow::Result<ExitCode> {
-    let (severity, text) = match status(client).await {
+pub(super) async fn run(args: &Check) -> anyhow::Result<ExitCode> {
+    let (severity, text) = match status(&args.client).await {
+        Ok(status) if args.ready && status.ready => (Severity::Ok, summary(&status)),
         Ok(mut status) => {
-            let failing = failures::warnings(client, &status).await;
+            let failing = failures::warnings(&args.client, &status).await;
             status.warnings.extend(failing);
             (severity(&status), describe(&status))
         }

@@ -198,6 +198,8 @@ fn failing_job_is_found_and_run_again() {
     assert!(error.as_str().is_some_and(|error| error.ends_with(ERROR)));
     let check = service.wait_for("check", r#"1 job(s) failing: "report""#);
     assert_eq!(check.code, Some(1));
+    let ready = service.wait_for("check --ready", "OK: ");
+    assert!(ready.code == Some(0) && !ready.text.contains("report"));
 
     for command in ["jobs run report", "jobs run report --extra"] {
         let Answer { code, text } = service.ask(command);

@@ -69,3 +69,32 @@ fn socket_stays_only_when_agent_ends_before_its_group_opens() {
     wait_until("the grace", || waiting.has_printed("waiting for earlier leases"));
     assert!(terminate(waiting));
 }
+
+#[test]
+fn agent_is_ready_only_while_it_can_take_locks() {
+    let folder = Folder::new();
+    let check = || {
+        let mut command = quorate();
+        command
+            .args(["check", "--ready", "--socket"])
+            .arg(folder.path("agent.sock"));
+        command.output().expect("a command").status.code()
+    };
+    assert_eq!(check(), Some(3), "no agent");
+
+    let agent = Agent::start(folder.path("agent.sock"), &["--dev", "--drain", "5m"]);
+    agent.wait_until_ready();
+    assert_eq!(check(), Some(0));
+
+    let _held = hold(&agent);
+    agent.signal("TERM");
+    wait_until("the agent drains", || agent.has_printed("waiting up to"));
+    assert_eq!(check(), Some(1), "a drain");
+    drop(agent);
+
+    let _lonely = start(
+        &folder,
+        &["--eligible", "--cluster-size", "3", "--bind", "127.0.0.1:0"],
+    );
+    assert_eq!(check(), Some(2), "no quorum");
+}
