@@ -141,7 +141,7 @@ impl Election {
     /// counted in `leaders_failed`, and [listed](Cluster::list_failures) until the work has recovered.
     ///
     /// If a thread or task [still has the lease](Lease#threads-and-tasks) when the work ends, the next leader
-    /// waits until that lease is dropped or expires.
+    /// waits until that lease is dropped.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`] if a campaign fails with an error that has no
@@ -191,7 +191,7 @@ impl Election {
 
             // The work has ended whether or not the release succeeds. A shutdown waits for `tracked_work`, so
             // drop that only after the release.
-            let _ = leadership.step_down().await;
+            let _ = leadership.close().release_with_last_lease().await;
             drop(tracked_work);
         }
     }
@@ -382,7 +382,7 @@ impl Leadership {
     ///
     /// The leader's [inboxes](Topic::inbox) close immediately. Apart from that, this works like
     /// [`LockGuard::release`]. In particular, if [leases](Lease#threads-and-tasks) remain, the call returns
-    /// immediately, and the next leader waits for them.
+    /// immediately, and the next leader waits until they are dropped or the lock expires.
     ///
     /// # Errors
     /// - [`LockError::Lost`] if the leadership had already been lost.
@@ -392,9 +392,14 @@ impl Leadership {
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
     pub async fn step_down(self) -> Result<(), LockError> {
+        self.close().release().await
+    }
+
+    /// Closes the leader's inboxes, and returns the lock.
+    fn close(self) -> LockGuard {
         drop(self.endpoint);
         drop(self.candidacy);
-        self.guard.release().await
+        self.guard
     }
 }
 

@@ -302,7 +302,7 @@ impl<S> Job<S> {
         F: Future<Output = Result<T, E>>,
     {
         let end = {
-            let work = pin!(work(guard.lend_with_renewals()));
+            let work = pin!(work(guard.lease()));
             match self.timeout {
                 Some(limit) => match self.cluster.within(limit, guard.run(work)).await {
                     Some(output) => AttemptEnd::from_output(output),

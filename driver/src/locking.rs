@@ -341,7 +341,7 @@ impl LockBuilder {
 
         // The block ensures that the work is dropped before the lock is released.
         let output = {
-            let work = pin!(work(guard.lend_with_renewals()));
+            let work = pin!(work(guard.lease()));
             guard.run(work).await
         };
         let Some(output) = output else {

@@ -339,7 +339,7 @@ impl<S> Shards<S> {
     ///
     /// All work runs in this future's task. A thread or task that the work spawns is not stopped, so
     /// [give it the lease](Lease#threads-and-tasks) to check. The shard's next work then waits until that
-    /// lease is dropped or expires.
+    /// lease is dropped, on any replica.
     ///
     /// # Failures
     /// If the work returns an error or panics, only that shard fails. The failure is logged, counted in

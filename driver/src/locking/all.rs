@@ -225,7 +225,7 @@ impl LockAllBuilder {
 
         let mut leases = BTreeMap::new();
         for guard in &guards {
-            leases.insert(guard.key().into(), guard.lend_with_renewals());
+            leases.insert(guard.key().into(), guard.lease());
         }
 
         // The work is dropped with this statement, before any lock is released.

@@ -66,8 +66,8 @@ impl LockGuard {
 
     /// Returns a [`Lease`] for another task or thread that works under the lock.
     ///
-    /// Dropping or releasing the guard ends the lease and stops the renewals, so keep the guard until that
-    /// work is done. Otherwise, the next holder waits until the lease is dropped or expires.
+    /// Dropping the guard ends the lease, but the lock is [renewed](Lease#threads-and-tasks) until the lease
+    /// is dropped too.
     pub fn lease(&self) -> Lease {
         self.hold.lease.lend()
     }
@@ -200,7 +200,7 @@ impl LockGuard {
     pub(super) async fn release_after_work(self) -> Result<(), LostReason> {
         self.recall_leases().await;
 
-        match self.release().await {
+        match self.release_with_last_lease().await {
             Err(LockError::Lost(reason)) => Err(reason),
             _ => Ok(()),
         }
@@ -255,6 +255,8 @@ impl LockGuard {
         let Some(mut run) = self.open_run().take() else {
             return Err(WorkError::Invalid("this lock does not belong to a job run".into()).into());
         };
+        self.leave_to_expire();
+
         run.set_outcome(outcome);
         let Some(update) = run.to_update() else {
             let released = self.release_after_work().await;
@@ -282,8 +284,9 @@ impl LockGuard {
     /// Releases the lock, and waits for the cluster to confirm the release.
     ///
     /// **A lock is free once its guard and all its [leases](Lease#threads-and-tasks) are gone.** If leases
-    /// remain, this ends them and returns `Ok` immediately. As after a drop, the next holder then waits until
-    /// the last of them is dropped or expires.
+    /// remain, this ends them, stops the renewals, and returns `Ok` immediately. The next holder then waits
+    /// until the last of them is dropped or the lock expires. To keep the lock for a thread that may take
+    /// longer, drop the guard instead.
     ///
     /// Otherwise, `Ok` means that this guard no longer blocks any request on any node, so you can tell another
     /// replica to [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that guarantee,
@@ -302,6 +305,13 @@ impl LockGuard {
     /// # Limits
     /// Takes as long as acquiring a free lock, and at most `message_timeout` (5 s), even without a quorum.
     pub async fn release(self) -> Result<(), LockError> {
+        // The caller says that the work is over, so a remaining lease is probably just still in scope.
+        self.leave_to_expire();
+        self.release_with_last_lease().await
+    }
+
+    /// Like [`release`](Self::release), but the lock is renewed for the leases that remain.
+    pub(crate) async fn release_with_last_lease(self) -> Result<(), LockError> {
         if let Some(run) = self.open_run().take() {
             run.discard();
         }

@@ -63,17 +63,21 @@ const MARGIN: Duration = Duration::from_secs(1);
 ///
 /// When the work returns, panics or is dropped, or when the guard is dropped or released, all leases end
 /// immediately: [`check`](Lease::check) fails, and [`should_finish`](Lease::should_finish) is true. The next
-/// holder then waits for the leases that still exist:
+/// holder then waits for the leases that still exist, and the lock is renewed for them. **A lease that is
+/// stored and forgotten therefore blocks its key until the lock is [revoked](crate::Cluster::revoke).** A
+/// warning is logged after 1 s, and then every minute.
 ///
-/// | lock of | renewed meanwhile | the wait ends at the latest |
-/// |---|---|---|
-/// | [`run`](crate::LockBuilder::run), a [job](crate::Job) | yes | when the lease expires after a revocation, a loss or a shutdown |
-/// | a leader, a shard, an entity's shard, a guard | no | when the lease expires |
+/// The renewals only stop, so that the lock expires within its [`ttl`](Lease::ttl):
 ///
-/// A warning is logged after 1 s, and then every minute. If the lease expires first, the next holder can
-/// overlap with the thread. That is logged too, and reported as [`LockLost`](crate::ClusterEvent::LockLost).
+/// - if you call [`release`](crate::LockGuard::release), [`finish_run`](crate::LockGuard::finish_run),
+///   [`step_down`](crate::Leadership::step_down) or [`stop_renewing`](crate::LockGuard::stop_renewing);
+/// - if the lock is lost or revoked;
+/// - at [`shutdown`](crate::Cluster::shutdown), at the limit of
+///   [`shutdown_within`](crate::Cluster::shutdown_within), or when the node's last handle is dropped;
+/// - for an entity, whose lease belongs to its shard. [`Inbox::lease`](crate::Inbox::lease) has the details.
 ///
-/// An entity's lease belongs to its shard. [`Inbox::lease`](crate::Inbox::lease) says what waits for it.
+/// If the lock expires, the next holder can overlap with the thread. That is logged too, and reported as
+/// [`LockLost`](crate::ClusterEvent::LockLost).
 pub struct Lease {
     inner: Arc<Inner>,
     period: Period,
@@ -641,10 +645,8 @@ impl Lease {
             None => NotHeld::Lost(reason),
         };
 
-        let work = state.loans.work.take();
         let at_shutdown = mem::take(&mut state.at_shutdown);
         self.free(state, end_reason);
-        drop(work);
         drop(at_shutdown);
 
         match end_reason {

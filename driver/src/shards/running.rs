@@ -412,6 +412,11 @@ impl Running {
         let trial = self.retries.begin(name);
         let endpoint = Endpoint::new(&cluster.mailboxes, guard.view());
 
+        // One entity's lease must not keep all other keys of its shard waiting for as long as it exists.
+        if set.has_entities {
+            guard.leave_to_expire();
+        }
+
         if set.finish_within.is_some_and(|limit| !limit.is_zero()) {
             guard.save_at_shutdown();
         } else {

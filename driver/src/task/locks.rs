@@ -562,6 +562,27 @@ impl LockCalls {
         }
     }
 
+    /// **SAFETY (last lease)** Stops the holders that have lent a lease, but keeps renewing their locks. Returns
+    /// whether any lease remains, in which case a graceful shutdown has to wait.
+    pub(super) fn recall_leases(&mut self, now: Instant) -> bool {
+        let mut lent = Vec::new();
+        for entry in self.entries.values() {
+            if let Entry::Held(HeldLock { lease, .. }) = entry
+                && lease.has_loans()
+            {
+                lent.push(lease.view());
+            }
+        }
+
+        for lease in &lent {
+            self.on_stop(now, lease.id(), LostReason::Leaving);
+            lease.recall();
+        }
+
+        // Count only now, because the drop of a lease wakes the driver only after the recall.
+        lent.iter().any(Lease::awaits_loans)
+    }
+
     fn on_failed(&mut self, now: Instant, id: LockId, error: LockError) {
         match self.entries.remove(&id) {
             Some(Entry::Acquire(pending)) => {

@@ -53,7 +53,7 @@ impl Shutdown {
 
 impl<I: Io> Driver<I> {
     /// Makes the node leave once a shutdown has reached its limit, or once the work that it waits for has
-    /// ended and no request is in flight.
+    /// ended and no request or cast is in flight.
     pub(super) fn start_leaving(&mut self) {
         if self.shutdown.is_leaving() || !self.shared.works.is_finishing() {
             return;
@@ -83,9 +83,15 @@ impl<I: Io> Driver<I> {
             return;
         }
 
-        // An idle node can leave before the limit, as soon as it has given notice to the other members.
-        let is_idle = progress.is_idle && (has_no_messages || awaits_only_saves);
-        let leave_at = if now < limit && is_idle {
+        // Leaving would stop the renewals, so a graceful shutdown also waits for threads that have a lease.
+        let mut is_early = now < limit && progress.is_idle && (has_no_messages || awaits_only_saves);
+        if is_early && !awaits_only_saves {
+            let has_leases = self.locks.recall_leases(now);
+            is_early = !has_leases;
+        }
+
+        // An idle node leaves as soon as it has given notice to the other members, and its casts have arrived.
+        let leave_at = if is_early {
             let prepared_at = self.node.prepare_leave(now);
             prepared_at.min(limit)
         } else {

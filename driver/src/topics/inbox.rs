@@ -140,13 +140,16 @@ impl<Q, R> Inbox<Q, R> {
 
     /// Returns the lease under which the work runs. Its [token](Lease::token) fences the work's writes.
     ///
-    /// The next owner [waits until the lease is dropped or expires](Lease#threads-and-tasks). So move it into
-    /// any thread or task that saves the state, and don't keep it after the work has ended. The inbox itself
-    /// does not count as a lease.
+    /// The next owner [waits until the lease is dropped](Lease#threads-and-tasks). So move it into any thread
+    /// or task that saves the state, and don't keep it after the work has ended. The inbox itself does not
+    /// count as a lease.
     ///
     /// An entity's lease belongs to its shard, so it stays valid when only the instance ends. The key's next
     /// instance on this replica waits for it too. After [`finish_within`](crate::Entities::finish_within), the
     /// whole shard saves and starts again under a new lock, which ends the lease. That is logged.
+    ///
+    /// Once an entity's shard has stopped, its lock is not renewed for the lease, because none of the shard's
+    /// keys is served meanwhile. So the next owner waits for at most one [`ttl`](crate::Entities::ttl).
     ///
     /// An entity's lease ends when its shard is [suspended](crate::Entities#crashes-and-outages). If the
     /// shard resumes, this method returns a new lease with the same token.

@@ -6,11 +6,10 @@
 //!
 //! When the work ends, its leases are *recalled*: they all report the end, but the node keeps the lock. If
 //! the guard is then dropped or released while a loan remains, the release is *postponed* until the last loan
-//! is dropped.
+//! is dropped. The lock is renewed meanwhile, unless it is [left to expire](Lease::leave_to_expire).
 
 use super::{Lease, State};
 use crate::shared::slot::OpKey;
-use crate::shared::work::Work;
 use crate::sync::lock;
 use quorate_core::{Duration, Instant};
 use std::sync::Arc;
@@ -35,8 +34,8 @@ pub(super) struct Loans {
     count: usize,
     phase: Phase,
     recalled_at: Instant,
-    /// Set if the lock is renewed until the last loan is dropped. It makes a graceful shutdown wait for that.
-    pub(super) work: Option<Work>,
+    /// Whether the renewals end with the guard, even if a loan remains.
+    is_left_to_expire: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,22 +84,9 @@ impl Lease {
         lease
     }
 
-    /// Like [`lend`](Self::lend), but the lock is also renewed while the release waits.
-    ///
-    /// Used for `run` and jobs. A leaked lease then blocks the very next run, so the user finds it in
-    /// development. Leaders and shards don't use this: there, a leak would stay hidden until it blocked a
-    /// failover.
-    pub(crate) fn lend_with_renewals(&self) -> Self {
-        let work = Work::new(&self.inner.shared);
-
-        // The driver drops `work` when the lock becomes free, so it must not be stored after that.
-        let mut state = lock(&self.inner.state);
-        if !state.free {
-            state.loans.work = Some(work);
-        }
-        drop(state);
-
-        self.lend()
+    /// Makes the renewals end with the guard, so that a remaining loan keeps the lock only until it expires.
+    pub(crate) fn leave_to_expire(&self) {
+        lock(&self.inner.state).loans.is_left_to_expire = true;
     }
 
     /// Ends all leases because their work has ended. The node keeps the lock.
@@ -160,7 +146,7 @@ impl Lease {
         }
 
         state.loans.phase = Phase::Postponed;
-        let is_renewed = state.loans.work.is_some() && !state.is_given_up;
+        let is_renewed = !state.loans.is_left_to_expire && !state.is_given_up;
         drop(state);
 
         if !is_renewed {
@@ -180,7 +166,12 @@ impl Lease {
         drop(state);
 
         match phase {
-            Phase::Recalled => self.wake(),
+            Phase::Recalled => {
+                self.wake();
+
+                // A graceful shutdown may be waiting for this loan.
+                self.inner.shared.doorbell.ring();
+            }
             Phase::Postponed => self.release(),
             Phase::Working => {}
         }

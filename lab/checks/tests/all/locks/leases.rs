@@ -123,20 +123,20 @@ fn revoked_lock_is_reported_when_it_expires_under_its_guard() {
 }
 
 #[test]
-fn dropped_guard_keeps_its_lock_until_the_lease_is_dropped_or_expires() {
+fn released_guard_keeps_its_lock_until_the_lease_is_dropped_or_expires() {
     run(async {
         let (replicas, resource) = start().await;
         let mut events = replicas[1].events();
 
         let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
         resource.spawn(guard.lease(), ms(500));
-        drop(guard);
+        guard.release().await.unwrap();
         expect_handover(&replicas[2], ms(500)..ms(700)).await;
         assert_eq!(replicas.stats(1).await.locks_lost, 0);
 
         let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
         let parked = guard.lease();
-        drop(guard);
+        guard.release().await.unwrap();
         expect_handover(&replicas[2], secs(2)..TTL + ms(500)).await;
 
         assert_eq!(parked.check(), Err(LockError::Lost(LostReason::Expired)));
@@ -195,6 +195,32 @@ fn shutdown_waits_for_a_thread_until_its_limit_and_the_rest_of_the_lease() {
                 .spawn(async move { leaving.shutdown_within(limit).await });
             expect_handover(&replicas[2], expected).await;
             assert!(replicas.env.timeout(secs(2), shutdown).await.is_some());
+        });
+    }
+}
+
+#[test]
+fn graceful_shutdown_stops_a_guard_at_once_and_renews_for_its_thread() {
+    // Each case has the thread's time, whether the guard outlives the thread, and the expected wait.
+    let cases = [
+        (secs(9), false, secs(9)..ms(9300)),
+        (secs(9), true, secs(10)..secs(9) + TTL + ms(500)),
+        (secs(60), false, secs(21)..secs(20) + TTL + ms(500)),
+    ];
+
+    for (time, keeps_guard, expected) in cases {
+        run(async {
+            let (replicas, resource) = start().await;
+            let guard = replicas[1].lock(KEY).ttl(TTL).await.unwrap();
+            resource.spawn(guard.lease(), time);
+
+            let holder = async {
+                let lost = replicas.env.timeout(ms(10), guard.lost()).await;
+                assert_eq!(lost, Some(LostReason::Leaving));
+                keeps_guard.then_some(guard)
+            };
+            let shutdown = replicas[1].shutdown_within(secs(20));
+            zip(zip(holder, shutdown), expect_handover(&replicas[2], expected)).await;
         });
     }
 }
@@ -291,18 +317,18 @@ fn run_that_succeeds_before_its_thread_ends_is_recorded_with_the_release() {
 }
 
 #[test]
-fn next_leader_waits_for_a_thread_but_not_for_a_parked_lease() {
-    for (time, expected) in [(secs(2), ms(1400)..ms(1700)), (secs(600), secs(2)..TTL + ms(500))] {
+fn next_leader_waits_for_a_thread_however_long_it_takes() {
+    for (time, fails) in [(secs(2), false), (secs(100), false), (secs(100), true)] {
         run(async {
             let (replicas, resource) = start().await;
             let work = move |lease| {
                 resource.spawn(lease, time);
-                async { Ok(()) }
+                async move { if fails { Err("failed".into()) } else { Ok(()) } }
             };
             replicas.env.spawn(replicas[1].elect(KEY).ttl(TTL).lead(work));
 
             replicas.env.sleep(ms(500)).await;
-            expect_handover(&replicas[2], expected).await;
+            expect_handover(&replicas[2], time - ms(600)..time - ms(300)).await;
         });
     }
 }
@@ -325,7 +351,7 @@ fn leases_of_a_shard_end_when_its_work_returns() {
         assert_eq!(parked.borrow()[0].check(), Err(LockError::Released));
 
         // The work restarts once the lease is gone.
-        replicas.env.sleep(secs(5)).await;
+        replicas.env.sleep(secs(50)).await;
         assert_eq!(parked.take().len(), 1);
         replicas.env.sleep(ms(500)).await;
         assert_eq!(parked.borrow().len(), 1);
@@ -333,36 +359,69 @@ fn leases_of_a_shard_end_when_its_work_returns() {
 }
 
 #[test]
-fn shard_moves_once_its_thread_has_ended_or_its_lease_has_expired() {
-    for (time, overlaps) in [(secs(1), 0), (secs(600), 1)] {
+fn shard_moves_once_its_blocking_step_has_ended() {
+    for step in [secs(8), secs(30), secs(100)] {
         run(async {
             let (replicas, _) = start().await;
-            let resources = Rc::new([(); 2].map(|()| Rc::new(Resource::default())));
+            let tenants = Rc::new([(); 2].map(|()| Rc::new(Resource::default())));
 
             for number in 1..3 {
-                let resources = Rc::clone(&resources);
+                let tenants = Rc::clone(&tenants);
                 let work = move |shard: usize, lease: Lease| {
-                    // This thread takes `time` to notice the end of its lease.
-                    let resource = Rc::clone(&resources[shard]);
-                    resource.spawn(None, Duration::ZERO);
-                    Env::current().spawn(async move {
-                        lease.ended().await;
-                        resource.spawn(lease, time);
-                    });
-                    pending()
+                    let tenant = Rc::clone(&tenants[shard]);
+                    async move {
+                        while !lease.should_finish() {
+                            tenant.spawn(lease.clone(), step).await;
+                        }
+                        Ok(())
+                    }
                 };
-                replicas
-                    .env
-                    .spawn(replicas[number].shards("s", 2).ttl(TTL).run(work));
-                replicas.env.sleep(secs(10)).await;
+                replicas.env.spawn(replicas[number].shards("s", 2).run(work));
+                replicas.env.sleep(secs(2)).await;
             }
 
-            let total: u32 = resources.iter().map(|resource| resource.overlaps.get()).sum();
-            assert_eq!(total, overlaps);
-            assert_eq!(replicas.stats(1).await.locks_outlived, u64::from(overlaps));
+            // The move is called off while only the first replica has settled, so it can take a second step.
+            replicas.env.sleep(2 * step).await;
+
+            assert!(tenants.iter().all(|tenant| tenant.overlaps.get() == 0));
             for number in 1..3 {
-                assert_eq!(replicas.stats(number).await.shards_running, 1);
+                let stats = replicas.stats(number).await;
+                assert_eq!((stats.shards_running, stats.locks_lost), (1, 0), "{step:?}");
             }
         });
     }
+}
+
+#[test]
+fn forgotten_lease_of_one_shard_delays_no_other_shard() {
+    const SHARDS: usize = 32;
+
+    run(async {
+        let (replicas, _) = start().await;
+        let parked = Rc::new(RefCell::new(None));
+        let first_to_move = Rc::clone(&parked);
+        let work = move |_, lease: Lease| {
+            let first_to_move = Rc::clone(&first_to_move);
+            Env::current().spawn(async move {
+                lease.ended().await;
+                first_to_move.borrow_mut().get_or_insert(lease);
+            });
+            pending()
+        };
+
+        for number in 1..3 {
+            let shards = replicas[number].shards("s", SHARDS);
+            replicas.env.spawn(shards.run(work.clone()));
+            replicas.env.sleep(secs(60)).await;
+        }
+        let running =
+            async || replicas.stats(1).await.shards_running + replicas.stats(2).await.shards_running;
+        assert_eq!(running().await, SHARDS as u64 - 1);
+        assert_eq!(replicas.stats(1).await.shards_running, SHARDS as u64 / 2);
+
+        let token = parked.borrow().as_ref().unwrap().token();
+        assert_eq!(replicas[0].revoke(token).await, Ok(true));
+        replicas.env.sleep(secs(16)).await;
+        assert_eq!(running().await, SHARDS as u64);
+    });
 }

@@ -15,6 +15,8 @@ use std::rc::Rc;
 const WORK: Duration = secs(1);
 /// The time for a few round trips.
 const PROMPTLY: Duration = ms(100);
+/// The default ttl.
+const TTL: Duration = secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -50,6 +52,15 @@ enum Disturbance {
     GracefulShutdown,
 }
 
+impl Disturbance {
+    const ALL: [Self; 4] = [
+        Self::None,
+        Self::Revocation,
+        Self::Shutdown,
+        Self::GracefulShutdown,
+    ];
+}
+
 impl Ending {
     fn all() -> Vec<Self> {
         let kinds = [
@@ -72,6 +83,18 @@ impl Ending {
             Self::LeaderReturns,
         ];
         [&kinds.map(Self::Drop)[..], &kinds.map(Self::Release), &others].concat()
+    }
+
+    /// Returns whether the holder says that its work is over, which stops the renewals.
+    fn is_explicit(self) -> bool {
+        matches!(
+            self,
+            Self::Release(_)
+                | Self::CancelledRelease
+                | Self::FinishRun
+                | Self::CancelledFinishRun
+                | Self::StepDown
+        )
     }
 
     /// Returns a request that has to wait for the holder.
@@ -171,7 +194,8 @@ impl<F: FnMut()> Drop for OnDrop<F> {
     }
 }
 
-/// Checks that the rival gets the lock once the holder's work and its thread have both ended, and promptly.
+/// Checks that the rival gets the lock once the holder's work and its thread have both ended, and promptly. If the
+/// renewals are meant to stop, a slow thread may delay the rival only until the lock expires.
 async fn check_handover(ending: Ending, disturbance: Disturbance, thread_time: Duration) {
     let (replicas, resource) = start().await;
     let env = &replicas.env;
@@ -196,13 +220,23 @@ async fn check_handover(ending: Ending, disturbance: Disturbance, thread_time: D
             Disturbance::None => {}
             Disturbance::Revocation => assert_eq!(replicas[0].revoke(token.get()).await, Ok(true)),
             Disturbance::Shutdown => replicas[1].shutdown().await,
-            Disturbance::GracefulShutdown => replicas[1].shutdown_within(secs(20)).await,
+            Disturbance::GracefulShutdown => replicas[1].shutdown_within(3 * TTL).await,
         }
     };
 
     let rival = async {
         env.sleep(PROMPTLY).await;
         let guard = ending.rival(&replicas[2]).wait(secs(60)).await.expect(&case);
+        let is_stopped = matches!(disturbance, Disturbance::Revocation | Disturbance::Shutdown);
+        if thread_time > TTL && (is_stopped || ending.is_explicit()) {
+            let waited = thread_time - (thread_ends.get() - env.now());
+            assert!(
+                (TTL * 2 / 3..TTL + 2 * WORK).contains(&waited),
+                "{waited:?}: {case}"
+            );
+            return guard;
+        }
+
         assert_eq!(resource.users.get(), 0, "overlaps with the thread: {case}");
 
         let free_at = work_ended.get().expect(&case).max(thread_ends.get());
@@ -219,19 +253,21 @@ async fn check_handover(ending: Ending, disturbance: Disturbance, thread_time: D
 
 #[test]
 fn rival_waits_for_the_guard_and_the_thread_however_the_lock_ends() {
-    let disturbances = [
-        Disturbance::None,
-        Disturbance::Revocation,
-        Disturbance::Shutdown,
-        Disturbance::GracefulShutdown,
-    ];
-
     for ending in Ending::all() {
-        for disturbance in disturbances {
+        for disturbance in Disturbance::ALL {
             // The thread ends before the work, while the release is under way, and long after it.
             for thread_time in [WORK / 2, WORK + Duration::from_micros(100), 4 * WORK] {
                 run(check_handover(ending, disturbance, thread_time));
             }
+        }
+    }
+}
+
+#[test]
+fn thread_outlasts_the_ttl_unless_the_renewals_are_meant_to_stop() {
+    for ending in Ending::all() {
+        for disturbance in Disturbance::ALL {
+            run(check_handover(ending, disturbance, 2 * TTL));
         }
     }
 }
