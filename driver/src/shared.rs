@@ -187,7 +187,8 @@ impl Shared {
         self.view().stopped.is_some()
     }
 
-    /// Asks the node to leave the cluster, and the driver to stop.
+    /// Asks the node to leave the cluster immediately, and the driver to stop.
+    #[cfg(any(test, feature = "simulation"))]
     pub(crate) fn leave(&self) {
         self.leave_by(Instant::ZERO);
     }
@@ -198,7 +199,7 @@ impl Shared {
         self.announce_shutdown();
     }
 
-    /// Asks the node to leave once its entities and shards have saved their state.
+    /// Asks the node to leave once its entities and shards have saved their state, and its casts have arrived.
     pub(crate) fn leave_after_saves(&self) {
         self.works.finish_saves(self.now());
         self.announce_shutdown();

@@ -191,6 +191,6 @@ impl Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.shared.leave();
+        self.shared.leave_after_saves();
     }
 }

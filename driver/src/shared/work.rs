@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// The delay before a leader's or shard's work is restarted after it has returned on its own.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long [`Cluster::shutdown`](crate::Cluster::shutdown) waits for all saves together.
+/// How long [`Cluster::shutdown`](crate::Cluster::shutdown) waits for all saves and the last casts together.
 const SAVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Counts the work that runs on a node.
@@ -62,18 +62,11 @@ impl Works {
         lock(&self.state).limit_to(limit);
     }
 
-    /// Starts a shutdown that waits only for saves. If there is nothing to save, its limit is `now`.
+    /// Starts a shutdown that waits for no work but saves.
     pub(crate) fn finish_saves(&self, now: Instant) {
         let mut state = lock(&self.state);
-
-        // A second call must not cut short the notice that follows the last save.
-        if state.awaited == Awaited::Saves {
-            return;
-        }
         state.awaited = Awaited::Saves;
-
-        let limit = if state.savers > 0 { now + SAVE_WITHIN } else { now };
-        state.limit_to(limit);
+        state.limit_to(now + SAVE_WITHIN);
     }
 
     pub(crate) fn is_finishing(&self) -> bool {

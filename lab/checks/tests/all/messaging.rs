@@ -2,5 +2,6 @@
 
 mod bandwidth;
 mod full_socket;
+mod last_casts;
 mod losses;
 mod overload;
