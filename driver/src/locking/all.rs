@@ -14,6 +14,13 @@ use std::ops::{Deref, DerefMut};
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
+/// A request with no more than this time left takes its keys one by one.
+///
+/// Keys that are requested together can be granted out of order, so two rivals can refuse each other. Sorting that out
+/// takes a few round trips of waiting. In order, a request is only refused by a rival that has got further, so the
+/// one that gets furthest succeeds.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
 impl Cluster {
     /// Prepares a request to lock all of `keys` exclusively. Duplicate keys are locked once.
     ///
@@ -72,6 +79,9 @@ impl LockAllBuilder {
 
     /// Sets the maximum total time to wait for the locks. By default, there is no limit. Once the time is up,
     /// the remaining locks are only taken if they are free, so zero never waits for another holder.
+    ///
+    /// If several requests compete for free keys, one of them succeeds, however short their waits are. To ensure
+    /// that, a request with 1 s or less left takes its keys one by one, which costs a round trip each.
     pub const fn wait(mut self, at_most: Duration) -> Self {
         self.wait = at_most;
         self
@@ -133,6 +143,10 @@ impl LockAllBuilder {
         // Trying all remaining keys after each wait would take quadratic time if most of them are held.
         let mut batch = keys.len();
         while guards.len() < keys.len() {
+            if time_left() <= SHORT_WAIT {
+                batch = 1;
+            }
+
             let end = keys.len().min(guards.len() + batch);
             let Err(refusal) = self.try_together(&keys[guards.len()..end], &mut guards).await else {
                 batch *= 2;

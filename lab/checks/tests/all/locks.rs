@@ -6,5 +6,6 @@ mod leases;
 mod links;
 mod observers;
 mod rate;
+mod rivals;
 pub(crate) mod round_trips;
 mod stories;
