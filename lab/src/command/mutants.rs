@@ -67,6 +67,8 @@ pub(crate) struct Mutant {
     pub(crate) hostile: Option<String>,
     /// The core unit test that catches it, if no simulation targets it.
     pub(crate) test: Option<String>,
+    /// The same for a unit test of the driver.
+    pub(crate) driver_test: Option<String>,
     /// The test in `lab/checks/tests/all` that catches it.
     pub(crate) story: Option<String>,
     #[serde(default, rename = "edit")]
@@ -153,6 +155,8 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
 pub(crate) enum Suite {
     /// The core's unit tests.
     Core,
+    /// The driver's unit tests.
+    Driver,
     /// The tests in `lab/checks/tests` and `sim/tests`.
     Simulator,
 }
@@ -165,6 +169,7 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
         cargo.args(["test", test]).env("QUORATE_MUTANT", bug);
         match suite {
             Suite::Core => cargo.args(["--package=quorate-core", "--lib", "--all-features"]),
+            Suite::Driver => cargo.args(["--package=quorate-driver", "--lib"]),
             // Select the same packages as `cargo lab`, so that cargo can reuse that build.
             Suite::Simulator => cargo.args([
                 "--profile=sim",

@@ -71,9 +71,15 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         };
 
         let mut catches = Vec::new();
-        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story]
-            .iter()
-            .any(|way| way.is_some())
+        let is_aimed = [
+            &bug.scenario,
+            &bug.hostile,
+            &bug.test,
+            &bug.driver_test,
+            &bug.story,
+        ]
+        .iter()
+        .any(|way| way.is_some())
             || configs_for(&bug.name).next().is_some();
         let repetitions = if args.quick && is_aimed {
             0
@@ -160,6 +166,9 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<AimedCatch>> {
         )
     } else if let Some(test) = &bug.test {
         let what = mutants::test_failure(Suite::Core, test, name)?;
+        ("test", format!("plant {name} --quick"), what)
+    } else if let Some(test) = &bug.driver_test {
+        let what = mutants::test_failure(Suite::Driver, test, name)?;
         ("test", format!("plant {name} --quick"), what)
     } else if let Some(story) = &bug.story {
         let what = mutants::test_failure(Suite::Simulator, story, name)?;
