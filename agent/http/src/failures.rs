@@ -111,6 +111,7 @@ struct Report {
     missed: Vec<Missed>,
     shards: Vec<ShardSet>,
     elections: FailingList,
+    leases: FailingList,
     unanswered: Vec<Unanswered>,
 }
 
@@ -130,6 +131,14 @@ impl Report {
             warnings.extend(shards.warning(&format!("shard(s) of {name:?}"), "shards"));
         }
         warnings.extend(self.elections.warning("election(s)", "failures"));
+
+        let count = self.leases.failing;
+        if let Some(keys) = first_names(self.leases.failures.iter().map(|lease| &lease.name), count) {
+            warnings.push(format!(
+                "{count} lock(s) still kept by a `Lease` a minute after their work ended: {keys}; run \
+                 `quorate failures` to see where"
+            ));
+        }
         warnings
     }
 }
@@ -152,6 +161,7 @@ pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Res
 
     let mut report = Report {
         elections: FailingList::new(failures.elections, error_text),
+        leases: FailingList::new(failures.leases, ErrorText::Shown),
         unanswered: nodes.unanswered(failures.unanswered),
         ..Report::default()
     };
@@ -177,4 +187,29 @@ pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Res
     report.jobs.failures.truncate(MAX_JOBS);
     report.missed.truncate(MAX_JOBS);
     Ok(body::json(StatusCode::OK, JSON, &report))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_names_the_key_that_a_lease_blocks() {
+        let mut report = Report::default();
+        assert!(report.warnings().is_empty());
+
+        report.leases.failing = 1;
+        report.leases.failures.push(Failing {
+            name: "shard:tenants/acme".into(),
+            attempts: Attempts {
+                attempts: 1,
+                error: String::new(),
+                at_ms: 0,
+                host: None,
+                next_attempt_ms: None,
+            },
+        });
+        let [warning] = report.warnings().try_into().expect("one warning");
+        assert!(warning.contains("`Lease`") && warning.contains("\"shard:tenants/acme\""));
+    }
 }

@@ -1,4 +1,4 @@
-//! Lists the leaders and shards that are failing anywhere in the cluster.
+//! Lists the leaders, shards and leases that are failing anywhere in the cluster.
 
 use crate::cluster::Cluster;
 use crate::error::MessageError;
@@ -21,18 +21,21 @@ pub struct FailureList {
     pub elections: Failures,
     /// The failing shards of each set that has any, by the set's name.
     pub shards: BTreeMap<String, Failures>,
+    /// The locks that a [`Lease`](crate::Lease#threads-and-tasks) still keeps a minute or more after their work has
+    /// ended, by key. Each has the time at which the work ended, and an error that names the lock's token.
+    pub leases: Failures,
     /// The members that did not answer, each with the reason. Their failures are missing.
     pub unanswered: Vec<(NodeId, MessageError)>,
 }
 
-/// The failing elections of a cluster, or the failing shards of one set.
+/// The failing elections or leases of a cluster, or the failing shards of one set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failures {
     /// How many are failing.
     pub count: usize,
-    /// The first 100 of them, by election key or shard name. There are fewer if a member's report would exceed
-    /// 256 KiB or `max_message_size`.
+    /// The first 100 of them, by key or shard name. There are fewer if a member's report would exceed 256 KiB
+    /// or `max_message_size`.
     ///
     /// The attempts of all replicas are added up. The error, time and host are those of the latest failure.
     pub first: BTreeMap<String, Failure>,
@@ -57,7 +60,8 @@ pub(crate) struct Reports {
 
 impl Cluster {
     /// Lists the [leaders](crate::Election::lead) and [shards](crate::Shards::run) whose work is failing, with
-    /// their last errors. For jobs, see [`Cluster::list_jobs`].
+    /// their last errors, and the locks that a [lease](FailureList::leases) blocks. For jobs, see
+    /// [`Cluster::list_jobs`].
     ///
     /// Work is failing from its first error or panic until it has recovered on any replica. That is when an
     /// attempt has returned `Ok`, or has lasted 10 s plus twice as long as the failed one. If the failed attempt
@@ -93,6 +97,7 @@ impl Cluster {
         for (scope, group) in reports.merged.groups {
             match scope {
                 Scope::Elections => list.elections = Failures::new(group),
+                Scope::Leases => list.leases = Failures::new(group),
                 Scope::Shards(name) => {
                     list.shards.insert(name, Failures::new(group));
                 }

@@ -65,7 +65,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// immediately: [`check`](Lease::check) fails, and [`should_finish`](Lease::should_finish) is true. The next
 /// holder then waits for the leases that still exist, and the lock is renewed for them. **A lease that is
 /// stored and forgotten therefore blocks its key until the lock is [revoked](crate::Cluster::revoke).** A
-/// warning is logged after 1 s, and then every minute.
+/// warning is logged after 1 s, and then every minute. After a minute, the key is
+/// [listed as a failure](crate::Cluster::list_failures), but the node stays ready.
 ///
 /// The renewals only stop, so that the lock expires within its [`ttl`](Lease::ttl):
 ///

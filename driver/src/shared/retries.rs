@@ -31,6 +31,8 @@ pub(crate) enum Scope {
     Elections,
     /// The shards of the set with this name.
     Shards(String),
+    /// The locks that only a lease keeps. They are not retried, so they are reported without a table.
+    Leases,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,15 +109,20 @@ impl Extension for AllTables {
             let gauge = match table.scope {
                 Scope::Elections => &mut stats.leaders_failing,
                 Scope::Shards(_) => &mut stats.shards_failing,
+                Scope::Leases => continue,
             };
             *gauge += lock(&table.records).len() as u64;
         }
     }
 }
 
-/// Returns everything that is failing on a node.
-pub(crate) fn report_of(shared: &Shared) -> Report {
+/// Returns everything that is failing on a node, given the locks that its `leases` block.
+pub(crate) fn report_of(shared: &Shared, leases: &BTreeMap<String, Failure>) -> Report {
     let mut report = Report::default();
+    if !leases.is_empty() {
+        report.add(Scope::Leases, Group::new(leases, Failure::clone));
+    }
+
     for table in &*lock(&shared.extension::<AllTables>().0) {
         let records = lock(&table.records);
         if !records.is_empty() {

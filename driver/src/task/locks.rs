@@ -5,9 +5,11 @@ mod pressure;
 mod queries;
 
 use super::Node;
+use crate::jobs::schedule::{before, system_time};
 use crate::locking::{Hold, Lease, RECALL_WAIT, log};
 use crate::shared::Shared;
 use crate::shared::command::{LockCommand, Origin, RunPage};
+use crate::shared::failure::Failure;
 use crate::shared::slot::{OpKey, Writer as SlotWriter};
 use queries::InternalQuery;
 use quorate_core::internal::{RisingMap, RisingSet, RunReport, RunState};
@@ -15,13 +17,16 @@ use quorate_core::{
     ClusterEvent, Duration, Histogram, Instant, LockError, LockEvent, LockId, LockKey, LockPage, LockRequest,
     LostReason, NodeId, Stats,
 };
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::time::SystemTime;
 use tracing::Span;
 
 /// How often the warning about an overdue release is repeated.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a lease may keep its lock after the end of its work before that is listed as a failure.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The recipient of the node's events for one id.
 enum Entry {
@@ -669,6 +674,35 @@ impl LockCalls {
             held.reminder = Some(next);
             self.reminders.insert(next);
         }
+    }
+
+    /// Returns the keys whose release has been waiting for a lease for [`FORGOTTEN_AFTER`].
+    pub(super) fn blocked_by_leases(&self, now: Instant) -> BTreeMap<String, Failure> {
+        let mut blocked = BTreeMap::new();
+        for reminder in &self.reminders {
+            let Some(Entry::Held(HeldLock { lease, .. })) = self.entries.get(&reminder.id) else {
+                debug_assert!(false, "a reminder ends with its lock");
+                continue;
+            };
+            let waited = now.saturating_since(lease.recalled_at());
+            if waited < FORGOTTEN_AFTER {
+                continue;
+            }
+
+            let token = lease.token();
+            let failure = Failure {
+                attempts: 1,
+                error: format!(
+                    "its work ended, but a thread, task or value still has its `Lease`; if that lease was \
+                     forgotten, revoke the token {token}"
+                ),
+                at: system_time(before(self.shared.wall(), waited)).unwrap_or(SystemTime::UNIX_EPOCH),
+                host: None,
+                next_attempt: None,
+            };
+            blocked.insert(lease.key().to_owned(), failure);
+        }
+        blocked
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {

@@ -8,7 +8,7 @@ use crate::error::MessageError;
 use crate::mailbox::{Mailboxes, Output};
 use crate::shared::Shared;
 use crate::shared::command::Outcome;
-use crate::shared::retries::{report, report_of};
+use crate::shared::retries::report::{self, Report};
 use crate::shared::slot::{OpKey, Writer as SlotWriter};
 use crate::shared::unread::{Unread, Values};
 use bytes::Bytes;
@@ -282,7 +282,13 @@ impl Messages {
     }
 
     /// Delivers a limited number of received messages. Returns whether there may be more.
-    pub(super) fn deliver(&mut self, node: &mut Node, now: Instant, members: impl Fn() -> usize) -> bool {
+    pub(super) fn deliver(
+        &mut self,
+        node: &mut Node,
+        now: Instant,
+        members: impl Fn() -> usize,
+        failures: impl Fn() -> Report,
+    ) -> bool {
         for _ in 0..BATCHES {
             let batch = std::iter::from_fn(|| node.poll_message(now)).take(BATCH);
             self.received.extend(batch);
@@ -294,7 +300,7 @@ impl Messages {
                 .received
                 .extract_if(.., |message| message.topic == report::TOPIC)
             {
-                let report = report_of(&self.shared).encode(node.config().max_message_size);
+                let report = failures().encode(node.config().max_message_size);
                 node.answer(now, query.reply_to, Ok(report));
             }
 

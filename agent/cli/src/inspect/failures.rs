@@ -22,6 +22,7 @@ pub(super) struct Report {
     missed: Vec<Missed>,
     shards: Vec<ShardSet>,
     pub(super) elections: FailingList,
+    leases: FailingList,
     unanswered: Vec<Unanswered>,
 }
 
@@ -144,6 +145,7 @@ fn print(report: &Report, now_ms: u64, out: &mut dyn Write) -> io::Result<()> {
         tables.push(shards.table(&format!("failing shard of {name}"), now_ms));
     }
     tables.push(report.elections.table("failing election", now_ms));
+    tables.push(report.leases.table("lock kept by a lease", now_ms));
     tables.retain(|table| !table.is_empty());
 
     match tables.split_first() {
@@ -176,6 +178,9 @@ mod tests {
             "elections": {"failing": 1, "failures": [
                 {"name": "e", "attempts": 1, "error": "b", "at_ms": 11000, "host": null, "next_attempt_ms": null}
             ]},
+            "leases": {"failing": 1, "failures": [
+                {"name": "k", "attempts": 1, "error": "c", "at_ms": 9000, "host": "a", "next_attempt_ms": null}
+            ]},
             "unanswered": [{"node": "02", "name": "b", "error": "late"}]
         }"#;
         let mut out = Vec::new();
@@ -191,6 +196,9 @@ and 2 more
 
 failing election  attempts  last     host  next  error
 e                 1         0 s ago  -     -     b
+
+lock kept by a lease  attempts  last     host  next  error
+k                     1         1 s ago  a     -     c
 warning: b did not respond: late
 ";
         assert_eq!(str::from_utf8(&out), Ok(text));

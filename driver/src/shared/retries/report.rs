@@ -1,5 +1,5 @@
-//! The report of a node's failing leaders and shards, which any member can request. `docs/design/wire.md`
-//! describes its format.
+//! The report of a node's failing leaders, shards and leases, which any member can request.
+//! `docs/design/wire.md` describes its format.
 //!
 //! The driver answers the request itself, so the report is available even while the application is blocked.
 
@@ -14,6 +14,8 @@ use twox_hash::XxHash64;
 
 /// The topic of the request. It is not UTF-8, so no application can use it.
 pub(crate) const TOPIC: &[u8] = b"\xfffailures";
+/// Marks the group of [`Scope::Leases`] in place of a name's length. No set of shards has such a long name.
+const LEASES: u8 = u8::MAX;
 /// Maximum number of failures in a group that come with their details.
 const MAX_ROWS: usize = 100;
 /// Maximum length of an encoded report. It has room for a set of 10,000 failing shards.
@@ -76,12 +78,12 @@ impl Group {
 
     /// Encodes the group in at most `max_len` bytes, leaving out the hashes and rows that do not fit.
     fn encode(&self, scope: &Scope, max_len: usize) -> Option<Vec<u8>> {
-        let name = match scope {
-            Scope::Elections => "",
-            Scope::Shards(name) => name,
-        };
         let mut buf = Vec::new();
-        put_name(&mut buf, name);
+        match scope {
+            Scope::Elections => put_name(&mut buf, ""),
+            Scope::Shards(name) => put_name(&mut buf, name),
+            Scope::Leases => buf.put_u8(LEASES),
+        }
         buf.put_u32(self.most);
 
         // Leave half of the room to the rows. The two counts take three bytes.
@@ -109,11 +111,10 @@ impl Group {
     }
 
     fn decode(bytes: &mut Bytes, host: Option<&str>) -> Option<(Scope, Self)> {
-        let name = get_name(bytes)?;
-        let scope = if name.is_empty() {
-            Scope::Elections
-        } else {
-            Scope::Shards(name)
+        let scope = match bytes.try_get_u8().ok()? {
+            0 => Scope::Elections,
+            LEASES => Scope::Leases,
+            len => Scope::Shards(get_text(bytes, len.into())?),
         };
 
         let mut group = Self {

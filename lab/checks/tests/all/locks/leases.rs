@@ -158,6 +158,43 @@ fn released_guard_keeps_its_lock_until_the_lease_is_dropped_or_expires() {
 }
 
 #[test]
+fn forgotten_lease_is_listed_everywhere_after_a_minute_and_leaves_its_replica_ready() {
+    run(async {
+        let (replicas, _) = start().await;
+        let env = &replicas.env;
+        let blocked = async |number: usize| replicas[number].list_failures().await.leases;
+
+        // The minute starts when the guard is dropped, and a guard that stays is never listed.
+        let guards = replicas[1].lock_all([KEY, "other", "working"]).await.unwrap();
+        let [forgotten, dropped_later, _in_use] = [0, 1, 2].map(|index| guards[index].lease());
+        env.sleep(secs(100)).await;
+        let _working = guards.into_iter().last();
+        let ended_at = replicas[1].system_time();
+
+        env.sleep(secs(59)).await;
+        assert_eq!(blocked(2).await.count, 0);
+
+        env.sleep(secs(1)).await;
+        for number in 0..3 {
+            assert!(blocked(number).await.first.keys().eq([KEY, "other"]));
+        }
+        let failure = &blocked(2).await.first[KEY];
+        assert!(failure.error.ends_with(&forgotten.token().to_string()));
+        assert!((ended_at - ms(1)..ended_at + ms(1)).contains(&failure.at));
+
+        let health = replicas[1].health().await.unwrap();
+        assert!(health.ready && health.is_serving() && health.can_lock());
+
+        drop(dropped_later);
+        assert_eq!(blocked(2).await.count, 1);
+
+        assert_eq!(replicas[0].revoke(forgotten.token()).await, Ok(true));
+        expect_handover(&replicas[2], secs(9)..secs(16)).await;
+        assert_eq!(blocked(2).await.count, 0);
+    });
+}
+
+#[test]
 fn revocation_ends_the_wait_for_a_parked_lease() {
     run(async {
         let (replicas, _) = start().await;
