@@ -9,6 +9,7 @@ pub use link::Link;
 
 use crate::fault::{Corruption, FaultKind, Host, HostSet};
 use crate::observe::{Datagram, Fate, Provenance};
+use crate::trace::TraceHash;
 use chacha20::ChaCha8Rng;
 use quorate_core::{Duration, Instant, tap};
 use rand_core::Rng as _;
@@ -32,7 +33,9 @@ pub struct Captured {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pub(crate) at: Instant,
-    /// Position in the order of sending, which breaks ties.
+    /// A random number for its path, which orders the datagrams of one instant.
+    rank: u64,
+    /// Position in the order of sending, which breaks ties on one path.
     order: u64,
     pub(crate) datagram: Datagram,
     pub(crate) payload: Vec<u8>,
@@ -55,7 +58,7 @@ impl PartialOrd for InFlight {
 impl Ord for InFlight {
     /// Reversed, because a `BinaryHeap` returns the largest item first.
     fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.order).cmp(&(self.at, self.order))
+        (other.at, other.rank, other.order).cmp(&(self.at, self.rank, self.order))
     }
 }
 
@@ -148,6 +151,8 @@ pub(crate) struct Network {
     buffers: Vec<Vec<u8>>,
     /// Number of hosts that are members. [`FaultKind::Ring`] connects these.
     pub(crate) members: usize,
+    /// A random number, from which [`InFlight::rank`] is derived.
+    pub(crate) path_order: u64,
     /// The last [`InFlight::order`] that was assigned.
     order: u64,
     /// The last [`Datagram::number`] that was assigned.
@@ -173,6 +178,7 @@ impl Network {
             capture_limit: 0,
             buffers: Vec::new(),
             members: 0,
+            path_order: 0,
             order: 0,
             sent: 0,
             fates: Vec::new(),
@@ -377,6 +383,7 @@ impl Network {
         self.order += 1;
         InFlight {
             at: now,
+            rank: 0,
             order: self.order,
             datagram,
             payload: self.copy(payload),
@@ -385,9 +392,16 @@ impl Network {
 
     /// Puts a datagram in flight, unless a clog holds it back.
     fn enqueue(&mut self, at: Instant, path: Path, datagram: Datagram, payload: Vec<u8>) {
+        let mut rank = TraceHash::new();
+        rank.number(self.path_order);
+        for end in [path.from, path.to] {
+            rank.number(end.map_or(u64::MAX, |host| host.0 as u64));
+        }
+
         self.order += 1;
         let in_flight = InFlight {
             at,
+            rank: rank.value(),
             order: self.order,
             datagram,
             payload,

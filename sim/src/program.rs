@@ -1,7 +1,8 @@
 //! Programs: async code that uses a `Cluster`, on top of the production driver.
 //!
 //! A process that runs a program has a set of tasks, the first of which is its driver. The [`Hub`] keeps the
-//! woken tasks of all processes in one queue. The simulator polls them all before it lets time pass.
+//! woken tasks of all processes in one queue. The simulator polls them all before it lets time pass, in an
+//! order that the seed chooses.
 //!
 //! A process can also have a tokio runtime. The simulator then polls its own tasks inside that runtime, and
 //! all tokio tasks share one extra entry in the queue.

@@ -28,6 +28,7 @@ use crate::log;
 use crate::network::{InFlight, Network, RandomStreams};
 use crate::observe::{Observer, SimEvent, Violation};
 use crate::program::{Hub, Program, SharedValues, Tasks};
+use crate::random::Random;
 use crate::schedule::Crypto;
 use crate::trace::TraceHash;
 use crate::world::{NodeIndex, World};
@@ -106,20 +107,48 @@ impl<A> Slot<A> {
     }
 }
 
-/// The time of the next event from each source, or [`Instant::FAR_FUTURE`] if the source has none.
-struct DueTimes {
-    agenda: Instant,
+/// Where an event comes from.
+#[derive(Clone, Copy, Debug)]
+enum Source {
+    Agenda,
     /// The tasks outside all processes.
-    external: Instant,
-    datagram: Instant,
+    External,
+    Network,
     /// The timers of all processes.
-    timer: Instant,
+    Timers,
 }
+
+/// The time of the next event from each source, or [`Instant::FAR_FUTURE`] if the source has none.
+struct DueTimes([(Source, Instant); 4]);
 
 impl DueTimes {
     fn earliest(&self) -> Instant {
-        self.agenda.min(self.external).min(self.datagram).min(self.timer)
+        self.0
+            .iter()
+            .fold(Instant::FAR_FUTURE, |earliest, &(_, at)| earliest.min(at))
     }
+
+    /// Draws one of the sources whose event is the earliest.
+    fn draw_next(&self, order: &mut Random) -> Source {
+        let earliest = self.earliest();
+        let mut due = self.0.iter().filter(|&&(_, at)| at == earliest);
+        let index = match due.clone().count() {
+            1 => 0,
+            count => order.below(count as u64) as usize,
+        };
+
+        let &(source, _) = due.nth(index).expect("the index is below the count");
+        source
+    }
+}
+
+/// The next turn of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    at: Instant,
+    /// A random number, which orders the turns of one instant.
+    rank: u64,
+    process: NodeIndex,
 }
 
 /// Whether a datagram is being sent or received.
@@ -152,7 +181,9 @@ pub struct Sim<A: App = Recorder> {
     configs: Vec<Config>,
     /// The processes' timers, earliest first. An entry is stale, and ignored, if it differs from its
     /// process's `armed_at`.
-    timers: BinaryHeap<Reverse<(Instant, NodeIndex)>>,
+    timers: BinaryHeap<Reverse<Timer>>,
+    /// Chooses among events that are due at the same instant.
+    order: Random,
     agenda: Agenda,
     hints: Option<hints::Hints>,
     observers: Vec<Box<dyn Observer>>,
@@ -255,8 +286,8 @@ impl<A: App> Sim<A> {
     /// Executes the next event, if it is due by the true time `end`. Otherwise, advances the time to `end`
     /// and returns false. Once a violation has been collected, does nothing and returns false.
     ///
-    /// Events at the same instant run in this order: ready tasks, faults and other scheduled actions, timers
-    /// outside all processes, datagrams, and process timers.
+    /// Tasks that are ready go first. The seed chooses the order of those tasks, and of all events at the same
+    /// instant. Only new tasks, the faults of a schedule, and the datagrams on one path keep their order.
     pub fn step(&mut self, end: Instant) -> bool {
         if !self.violations.is_empty() {
             return false;
@@ -276,44 +307,42 @@ impl<A: App> Sim<A> {
         }
 
         self.world.advance(next);
-        if due.agenda == next {
-            self.run_next_action();
-        } else if due.external == next {
-            self.run_external_tasks();
-        } else if due.datagram == next {
-            if let Some(in_flight) = self.network.take() {
-                self.arrive(in_flight);
+        match due.draw_next(&mut self.order) {
+            Source::Agenda => self.run_next_action(),
+            Source::External => self.run_external_tasks(),
+            Source::Network => {
+                if let Some(in_flight) = self.network.take() {
+                    self.arrive(in_flight);
+                }
             }
-        } else {
-            self.fire_next_timer();
+            Source::Timers => self.fire_next_timer(),
         }
         true
     }
 
     fn fire_next_timer(&mut self) {
-        let Some(Reverse((at, index))) = self.timers.pop() else {
+        let Some(Reverse(timer)) = self.timers.pop() else {
             return;
         };
 
         // Re-arming a timer leaves its old entry in the heap.
-        let slot = &mut self.slots[index.0];
-        if slot.armed_at == Some(at) {
+        let slot = &mut self.slots[timer.process.0];
+        if slot.armed_at == Some(timer.at) {
             slot.armed_at = None;
-            self.run_due(index);
+            self.run_due(timer.process);
         }
     }
 
     /// Returns when each source has its next event.
     fn due(&self) -> DueTimes {
-        DueTimes {
-            agenda: self.agenda.next_at(),
-            external: self.external_due(),
-            datagram: self.network.next_at().unwrap_or(Instant::FAR_FUTURE),
-            timer: self
-                .timers
-                .peek()
-                .map_or(Instant::FAR_FUTURE, |Reverse((at, _))| *at),
-        }
+        let datagram = self.network.next_at();
+        let timer = self.timers.peek().map(|Reverse(timer)| timer.at);
+        DueTimes([
+            (Source::Agenda, self.agenda.next_at()),
+            (Source::External, self.external_due()),
+            (Source::Network, datagram.unwrap_or(Instant::FAR_FUTURE)),
+            (Source::Timers, timer.unwrap_or(Instant::FAR_FUTURE)),
+        ])
     }
 
     /// Ends the run: every observer checks the final state. Call this after the cluster has had time to

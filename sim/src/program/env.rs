@@ -150,13 +150,12 @@ struct Inner {
     tasks: AtomicU64,
     /// Whether the program has asked for the stop signal.
     handles_stop: AtomicBool,
-    /// A semaphore without permits, which the stop signal closes. Closing it wakes the waiting tasks in a
-    /// fixed order.
+    /// A semaphore without permits, which the stop signal closes. Unlike a `watch` channel, it wakes the
+    /// waiting tasks deterministically.
     stop: Semaphore,
 }
 
-/// The wakers of sleeping tasks, by deadline on the host's clock. Ties are woken in the order in which the
-/// waits began.
+/// The wakers of sleeping tasks, by deadline on the host's clock.
 #[derive(Debug, Default)]
 struct Timers {
     wait_number: u64,

@@ -2,6 +2,7 @@
 
 use super::env::Request;
 use super::shared::SharedValues;
+use crate::random::Random;
 use crate::world::NodeIndex;
 use quorate_core::Instant;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +25,31 @@ pub(crate) struct Turn {
     pub(crate) task: u64,
 }
 
+/// The tasks that are ready to be polled.
+#[derive(Debug)]
+struct RunQueue {
+    /// New tasks. They go first, and start in the order in which they were spawned.
+    spawned: VecDeque<Turn>,
+    /// Tasks that were woken. No runtime promises an order for them, and a driver usually has a thread of its
+    /// own, so the seed chooses.
+    woken: Vec<Turn>,
+    order: Random,
+}
+
+impl RunQueue {
+    fn pop(&mut self) -> Option<Turn> {
+        if let Some(turn) = self.spawned.pop_front() {
+            return Some(turn);
+        }
+        if self.woken.len() <= 1 {
+            return self.woken.pop();
+        }
+
+        let index = self.order.below(self.woken.len() as u64);
+        Some(self.woken.swap_remove(index as usize))
+    }
+}
+
 /// What tasks have reported since the simulator last checked.
 #[derive(Debug, Default)]
 pub(crate) struct TaskReports {
@@ -40,7 +66,7 @@ pub(crate) struct Hub {
     simulation_thread: ThreadId,
     /// Whether a task was woken from another thread.
     woken_by_other_thread: AtomicBool,
-    turns: Mutex<VecDeque<Turn>>,
+    turns: Mutex<RunQueue>,
     reports: Mutex<TaskReports>,
     requests: Mutex<VecDeque<Request>>,
     /// The first call to `Env::may_pause_before` at or after this true time pauses its process.
@@ -56,12 +82,18 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Hub {
-    pub(crate) fn new(shared: &Arc<SharedValues>) -> Self {
+    pub(crate) fn new(seed: u64, shared: &Arc<SharedValues>) -> Self {
+        let turns = RunQueue {
+            spawned: VecDeque::new(),
+            woken: Vec::new(),
+            order: Random::new(seed, "order of tasks", 0),
+        };
+
         Self {
             shared: Arc::downgrade(shared),
             simulation_thread: thread::current().id(),
             woken_by_other_thread: AtomicBool::new(false),
-            turns: Mutex::default(),
+            turns: Mutex::new(turns),
             reports: Mutex::default(),
             requests: Mutex::default(),
             next_pause: Mutex::default(),
@@ -77,15 +109,15 @@ impl Hub {
         lock(&self.next_pause).take_if(|at| *at <= now).is_some()
     }
 
-    /// Queues a turn.
+    /// Queues the turn of a task that was woken.
     pub(crate) fn push(&self, turn: Turn) {
-        lock(&self.turns).push_back(turn);
+        lock(&self.turns).woken.push(turn);
     }
 
     /// Returns the next turn.
     #[inline]
     pub(crate) fn pop(&self) -> Option<Turn> {
-        lock(&self.turns).pop_front()
+        lock(&self.turns).pop()
     }
 
     /// Returns whether a task was woken from another thread since the last call.
@@ -123,7 +155,7 @@ pub(crate) struct Wakeup {
 impl Wakeup {
     /// Creates the waker of a new task, and queues the first turn.
     pub(crate) fn queued(turn: Turn, hub: &Arc<Hub>) -> Arc<Self> {
-        hub.push(turn);
+        lock(&hub.turns).spawned.push_back(turn);
         Arc::new(Self {
             turn,
             queued: AtomicBool::new(true),

@@ -9,6 +9,7 @@ use crate::fault::{FaultKind, Host, zone_name};
 use crate::network::{Link, Network, RandomStreams, below};
 use crate::observe::Observer;
 use crate::program::{Env, Hub, Program, SharedValues};
+use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::trace::TraceHash;
 use crate::world::{START, World, home_of};
@@ -180,6 +181,7 @@ impl Builder {
             template: Box::new(template),
             configs: Vec::new(),
             timers: BinaryHeap::new(),
+            order: Random::new(seed, "order of events", 0),
             agenda,
             hints,
             observers,
@@ -193,7 +195,7 @@ impl Builder {
             reports: Reports::default(),
             buf: Vec::new(),
             journal: Vec::new(),
-            hub: Arc::new(Hub::new(&shared)),
+            hub: Arc::new(Hub::new(seed, &shared)),
             program,
             programs: BTreeMap::new(),
             external_tasks: None,
@@ -215,6 +217,7 @@ impl Builder {
 fn new_network(schedule: &Schedule, link: Link) -> Network {
     let mut network = Network::new(RandomStreams::new(schedule.seed));
     network.link = link;
+    network.path_order = Random::new(schedule.seed, "order of paths", 0).below(u64::MAX);
     network.members = schedule.hosts;
 
     let has_replay = schedule
@@ -229,7 +232,7 @@ fn new_network(schedule: &Schedule, link: Link) -> Network {
 
 /// Creates an agenda with the first start on each host, and the schedule's faults.
 fn new_agenda(schedule: &Schedule) -> Agenda {
-    let mut agenda = Agenda::default();
+    let mut agenda = Agenda::new(schedule.seed);
 
     let mut rng = stream(schedule.seed, Purpose::Start as u64);
     let within = STARTS_WITHIN.as_nanos() as u64;

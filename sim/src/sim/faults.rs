@@ -19,6 +19,8 @@ use std::net::SocketAddr;
 
 /// Interval at which a start is retried while the previous process is still leaving.
 const RETRY: Duration = Duration::from_millis(100);
+/// Faults keep the order of their schedule. Any other action is as likely to precede them as to follow them.
+const FAULT_RANK: u64 = u64::MAX / 2;
 
 /// An action that is scheduled for a known time.
 #[derive(Debug)]
@@ -58,6 +60,22 @@ enum ScheduledAction {
     },
 }
 
+impl ScheduledAction {
+    const fn is_fault(&self) -> bool {
+        matches!(self, Self::Begin(_) | Self::End(_) | Self::Step { .. })
+    }
+}
+
+/// The place of an action in the [`Agenda`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    at: Instant,
+    /// A random number, which orders the actions of one instant. All faults have [`FAULT_RANK`].
+    rank: u64,
+    /// Counts the actions as they are added.
+    number: u64,
+}
+
 /// A fault in progress.
 #[derive(Debug)]
 struct ActiveFault {
@@ -68,10 +86,10 @@ struct ActiveFault {
 }
 
 /// Scheduled actions, and the faults in progress.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Agenda {
-    /// Ordered by time, and then by the order in which they were added.
-    actions: BTreeMap<(Instant, u64), ScheduledAction>,
+    actions: BTreeMap<Place, ScheduledAction>,
+    order: Random,
     /// The time of the first action, cached.
     next: Option<Instant>,
     action_count: u64,
@@ -89,19 +107,41 @@ pub(super) struct Agenda {
 }
 
 impl Agenda {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            actions: BTreeMap::new(),
+            order: Random::new(seed, "order of actions", 0),
+            next: None,
+            action_count: 0,
+            aimed: Vec::new(),
+            active: Vec::new(),
+            begun: Vec::new(),
+            rotation: 0,
+            rebinds: 0,
+            max_ttl: None,
+        }
+    }
+
     #[inline]
     pub(super) fn next_at(&self) -> Instant {
         self.next.unwrap_or(Instant::FAR_FUTURE)
     }
 
     fn add(&mut self, at: Instant, action: ScheduledAction) {
+        let rank = if action.is_fault() {
+            FAULT_RANK
+        } else {
+            self.order.below(u64::MAX)
+        };
         self.action_count += 1;
-        self.actions.insert((at, self.action_count), action);
+        let number = self.action_count;
+
+        self.actions.insert(Place { at, rank, number }, action);
         self.update_next();
     }
 
     fn update_next(&mut self) {
-        self.next = self.actions.keys().next().map(|&(at, _)| at);
+        self.next = self.actions.keys().next().map(|place| place.at);
     }
 
     /// Schedules `count` steps of the fault with this number, spread evenly over `duration`.
@@ -262,12 +302,7 @@ impl<A: App> Sim<A> {
 
         self.agenda.aimed.clear();
         self.hub.set_next_pause(None);
-        self.agenda.actions.retain(|_, action| {
-            !matches!(
-                action,
-                ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step { .. }
-            )
-        });
+        self.agenda.actions.retain(|_, action| !action.is_fault());
         self.agenda.update_next();
 
         while let Some(number) = self.agenda.active.first().map(|active| active.number) {

@@ -1,6 +1,6 @@
 //! A process's turn: its timers and its application run, and the simulator processes its node's output.
 
-use super::{Direction, Sim};
+use super::{Direction, Sim, Timer};
 use crate::app::{App, Cx};
 use crate::dns::Resolution;
 use crate::fault::Host;
@@ -18,8 +18,8 @@ use std::net::SocketAddr;
 const BATCH: usize = 32;
 
 impl<A: App> Sim<A> {
-    /// Executes everything that is due for a process: first waiting datagrams, then timers, as a real driver
-    /// does.
+    /// Executes everything that is due for a process. Its node handles waiting datagrams before its timer, as
+    /// with a real driver. The seed chooses when the application's timer fires among those.
     pub(super) fn run_due(&mut self, index: NodeIndex) {
         if self.slots[index.0].tasks.is_some() {
             self.run_due_tasks(index);
@@ -34,18 +34,22 @@ impl<A: App> Sim<A> {
             let node_due = is_due(process.node().and_then(Node::poll_timeout));
             let app_due = is_due(slot.timer);
 
-            // Datagrams go first, but a flood of them must not starve the timers.
-            let timers_first = slot.batch >= BATCH && (node_due || app_due);
-            if !timers_first && let Some(in_flight) = slot.inbox.pop_front() {
+            let node_has_input = node_due || !slot.inbox.is_empty();
+            let app_goes_first = app_due && (!node_has_input || self.order.one_in(2));
+
+            // A flood of datagrams must not starve the node's timer.
+            let timer_goes_first = node_due && slot.batch >= BATCH;
+
+            if app_goes_first {
+                slot.timer = None;
+                self.call_app(index, App::timeout);
+                self.flush(index);
+            } else if !timer_goes_first && let Some(in_flight) = slot.inbox.pop_front() {
                 slot.batch += 1;
                 self.deliver(index, in_flight);
             } else if node_due {
                 slot.batch = 0;
                 self.wake(index, local);
-            } else if app_due {
-                slot.timer = None;
-                self.call_app(index, App::timeout);
-                self.flush(index);
             } else {
                 break;
             }
@@ -346,7 +350,11 @@ impl<A: App> Sim<A> {
         let at = at.max(self.world.now).max(slot.busy_until);
         if slot.armed_at.is_none_or(|armed| at < armed) {
             slot.armed_at = Some(at);
-            self.timers.push(Reverse((at, index)));
+            self.timers.push(Reverse(Timer {
+                at,
+                rank: self.order.below(u64::MAX),
+                process: index,
+            }));
         }
     }
 }

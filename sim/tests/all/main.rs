@@ -3,6 +3,7 @@
 
 mod fences;
 mod guide;
+mod order;
 mod pictures;
 mod services;
 mod tokio_code;

@@ -49,8 +49,11 @@ fn hold_for(lock: LockBuilder, time: Duration) -> Task<Result<(), LockError>> {
 
 /// Returns how often two tasks on a node get a lock of their own in 200 ms. Each has to wait for the other.
 async fn bystander_rate(node: &Cluster) -> usize {
+    // The order of the tasks and the driver changes the time of each grant, so take the mean of a few periods.
+    const PERIODS: usize = 4;
+
     let env = Env::current();
-    let end = env.now() + ms(200);
+    let end = env.now() + ms(200) * PERIODS as u32;
     let take_turns = |_| {
         let lock = node.lock("bystander");
         env.spawn(async move {
@@ -61,7 +64,8 @@ async fn bystander_rate(node: &Cluster) -> usize {
             grants
         })
     };
-    join((0..2).map(take_turns).collect()).await.into_iter().sum()
+    let grants = join((0..2).map(take_turns).collect()).await;
+    grants.into_iter().sum::<usize>() / PERIODS
 }
 
 #[test]

@@ -114,9 +114,15 @@ impl Service {
         Self { sim, log }
     }
 
+    fn term(&self) -> u64 {
+        self.sim.replica(self.sim.leader().unwrap()).term()
+    }
+
     /// Kills a zone. Checks that the survivors keep their instances and leases, and serve all keys in the
     /// end. Returns the longest wait of a request.
     fn lose(&mut self, zone: u8) -> Duration {
+        let term = self.term();
+
         // Clear the log only after the crash, which drops the instances in the zone itself.
         self.sim.inject(FaultKind::ZoneOutage { zone }, secs(600));
         self.log.take();
@@ -124,9 +130,15 @@ impl Service {
 
         let outage = self.log.take();
         assert_eq!(outage.dropped, [], "zone {zone}");
+
+        // The default lease outlasts one election. After a split vote, instances pause until the second.
+        let was_vote_split = self.term() > term + 1;
         for (node, _) in self.sim.apps() {
             let suspended = self.sim.node_of(node).stats().locks_suspended;
-            assert_eq!(suspended, 0, "{node} has suspended leases without zone {zone}");
+            assert!(
+                suspended == 0 || was_vote_split,
+                "{node} has suspended leases without zone {zone}"
+            );
         }
 
         self.sim.run_for(secs(5));
@@ -167,11 +179,17 @@ fn default_lease_outlasts_election_between_regions() {
     link.min_delay = ms(38);
     link.max_delay = ms(42);
 
+    let mut split_votes = 0;
     for seed in 0..8 {
         let mut service = Service::start(seed, [1, 1, 1], settings().wan_timings(), link);
         // Each region has one host.
         let region = service.sim.host(service.sim.leader().unwrap()).0 as u8;
+        let term = service.term();
         let longest_wait = service.lose(region);
-        println!("seed {seed}: longest wait {longest_wait:.2?}");
+
+        let elections = service.term() - term;
+        split_votes += u32::from(elections > 1);
+        println!("seed {seed}: {elections} elections, longest wait {longest_wait:.2?}");
     }
+    assert!(split_votes < 4, "{split_votes} of 8 votes were split");
 }
