@@ -80,6 +80,17 @@ impl Process {
         record
     }
 
+    /// Gives the process the mandate that a predecessor would have passed on for the current term.
+    fn inherit(&mut self, millis: u64, ceiling: u64) {
+        let group = self.service.raft().group().unwrap();
+        let term = self.service.raft().term();
+        let began = Some(at(millis));
+
+        let witness = self.service.witness_mut();
+        witness.campaign = Some(Campaign { group, term, began });
+        witness.inherit(group, term, 10_000, ceiling, LockLimits::default());
+    }
+
     fn begin_round(&mut self, millis: u64) {
         self.settle(millis, Actions::default());
     }
@@ -468,18 +479,48 @@ fn unapplied_requests_count_towards_the_ceiling() {
     assert_eq!(tokens, [Token(ceiling(&record) - 1), Token(ceiling(&record))]);
 }
 
+/// The leader may have granted tokens up to the ceiling of each mandate that it has had, written or inherited.
 #[test]
-fn adoption_keeps_the_ceiling_of_a_lost_write() {
-    let (mut leader, old) = leader();
-    leader.wall = WallTime::from_unix_micros(ceiling(&old) + 60_000_000);
-    let lost = leader.write(11_000, Purpose::Renew);
-    assert_eq!(ceiling(&lost), leader.wall.as_unix_micros());
+fn adoption_keeps_the_ceiling_of_any_earlier_mandate() {
+    #[derive(Clone, Copy, Debug)]
+    enum Source {
+        OwnWrite,
+        Inherited,
+    }
 
-    leader.wall = WallTime::default();
-    leader.read(12_000, Some(&moved(&old)));
-    leader.begin_round(12_000);
-    leader.service.end_mandate();
-    assert_eq!(ceiling(&leader.write(12_000, Purpose::Renew)), ceiling(&lost));
+    let sources = [Source::OwnWrite, Source::Inherited];
+    for (first, second) in sources
+        .into_iter()
+        .flat_map(|first| sources.map(|second| (first, second)))
+    {
+        for rises in [[1, 2], [2, 1]] {
+            let (mut leader, old) = leader();
+            let highest = ceiling(&old) + 2 * 60_000_000;
+
+            for (source, rise) in [first, second].into_iter().zip(rises) {
+                let ceiling = ceiling(&old) + rise * 60_000_000;
+                match source {
+                    Source::OwnWrite => {
+                        leader.wall = WallTime::from_unix_micros(ceiling);
+                        leader.write(11_000, Purpose::Renew);
+                    }
+                    Source::Inherited => leader.inherit(11_000, ceiling),
+                }
+            }
+
+            // A failover loses all of those writes, and the wall clock no longer covers them.
+            leader.wall = WallTime::default();
+            leader.read(12_000, Some(&moved(&old)));
+            leader.begin_round(12_000);
+            leader.service.end_mandate();
+
+            let adopted = leader.write(12_000, Purpose::Renew);
+            assert!(
+                ceiling(&adopted) >= highest,
+                "{first:?}, {second:?}, {rises:?}: {adopted}"
+            );
+        }
+    }
 }
 
 /// Each restart moves the tokens 2^20 ahead, and the wall clock stands still.

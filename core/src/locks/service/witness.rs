@@ -17,6 +17,11 @@ impl Service {
         &self.witness
     }
 
+    #[cfg(test)]
+    pub(in crate::locks) const fn witness_mut(&mut self) -> &mut WitnessState {
+        &mut self.witness
+    }
+
     pub(super) fn mandate(&self, now: Instant) -> Allowance {
         if self.limits.needs_mandate {
             self.witness.allowance(now, &self.raft)

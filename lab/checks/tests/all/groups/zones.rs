@@ -181,6 +181,46 @@ fn free_seat_goes_to_zone_with_fewest_voters() {
     }
 }
 
+/// The spare learners of the other zones have waited longer, and must not get the seat even for a moment.
+#[test]
+fn seat_is_replaced_within_its_zone_however_it_ends() {
+    #[derive(Clone, Copy, Debug)]
+    enum Ending {
+        Leave,
+        Crash,
+        Pause,
+    }
+
+    for ending in [Ending::Leave, Ending::Crash, Ending::Pause] {
+        // One of the three voters is the coordinator.
+        for zone in 0..3 {
+            let mut cluster = Zoned::start(1, [1, 1, 1], settings().max_voters(3));
+            for spare_zone in [(zone + 1) % 3, zone] {
+                cluster.join(spare_zone);
+                cluster.sim.run_for(secs(2));
+            }
+            assert_eq!(cluster.voters(), [1, 1, 1]);
+
+            let old = cluster.voters_in(zone)[0];
+            let wrong = cluster.members_in((zone + 1) % 3)[1];
+            match ending {
+                Ending::Leave => drop(cluster.sim.with(old, |cx| cx.leave())),
+                Ending::Crash => cluster.sim.crash(old),
+                Ending::Pause => cluster.sim.pause(old),
+            }
+
+            let is_misplaced = cluster
+                .sim
+                .run_until(SPREADING, |sim| sim.node_of(wrong).replica().is_seated());
+            assert!(
+                !is_misplaced,
+                "{ending:?} in zone {zone}: another zone got the seat"
+            );
+            assert_eq!(cluster.voters(), [1, 1, 1], "{ending:?} in zone {zone}");
+        }
+    }
+}
+
 #[test]
 fn voters_stay_spread_while_cluster_scales_down() {
     let mut cluster = Zoned::start(1, [4, 4, 4], settings());

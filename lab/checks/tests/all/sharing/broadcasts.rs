@@ -497,6 +497,53 @@ fn task_that_awaits_each_cast_is_slowed_down_and_loses_nothing() {
     });
 }
 
+/// A member that used to keep up shows nothing about the others once it no longer takes the broadcasts.
+#[test]
+fn only_receiver_loses_nothing_however_the_others_stop_receiving() {
+    const CASTS: u64 = 2 * ROOM;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Ending {
+        StopsServing,
+        Leaves,
+        Crashes,
+    }
+
+    for ending in [Ending::StopsServing, Ending::Leaves, Ending::Crashes] {
+        run_logged(async |log| {
+            let replicas = start(3).await;
+            let env = &replicas.env;
+            let listener = Listener::hung(&replicas[1]);
+            let former = env.spawn(chat(&replicas[2]).serve(|_, _| async { Ok(Bytes::new()) }));
+
+            // Some of these stay open at the hung receiver, so the sender remembers who has kept up.
+            let before = ROOM / 2;
+            assert_all_sent(&cast_each(&replicas[0], 0..before, ms(1)).await);
+            env.sleep(ms(10)).await;
+            match ending {
+                Ending::StopsServing => former.cancel(),
+                Ending::Leaves => replicas[2].shutdown().await,
+                Ending::Crashes => env.crash(replicas[2].id()),
+            }
+
+            // The receiver hangs for more than half of the timeout, but recovers before any broadcast fails.
+            let sender = replicas[0].clone();
+            let casts = env.spawn(async move {
+                for number in before..CASTS {
+                    cast(sender.clone(), number).await.unwrap();
+                }
+            });
+            env.sleep(secs(4)).await;
+            listener.database.recover();
+
+            casts.await;
+            env.sleep(secs(5)).await;
+            assert_eq!(*listener.handled.borrow(), Vec::from_iter(0..CASTS), "{ending:?}");
+            assert_no_line(log, SKIPPING_BEGAN);
+        });
+    }
+}
+
 #[test]
 fn burst_with_one_slower_receiver_loses_nothing() {
     const CASTS: u64 = 900;
