@@ -24,23 +24,37 @@ mod vectors;
 impl Arbitrary for Record {
     fn arbitrary(g: &mut Gen) -> Self {
         let states = [State::Alive, State::Suspect, State::Failed, State::Left];
-        let port = u16::arbitrary(g).max(1);
+        let ip = core::net::IpAddr::arbitrary(g).to_canonical();
         Self {
-            id: NodeId::from_bytes([7; 16]),
-            addr: SocketAddr::from(([10, 0, 0, 1], port)),
-            incarnation: Incarnation(u32::arbitrary(g) % 4),
+            id: NodeId::from_bytes(u128::arbitrary(g).to_be_bytes()),
+            addr: SocketAddr::new(ip, u16::arbitrary(g)),
+            incarnation: Incarnation(u32::arbitrary(g)),
             state: *g.choose(&states).unwrap(),
             role: *g.choose(&[Role::Eligible, Role::Observer]).unwrap(),
-            version: 1,
+            version: u8::arbitrary(g),
             flags: Flags {
                 replaced: bool::arbitrary(g),
                 quiet: bool::arbitrary(g),
             },
             details: DetailsVersion(u32::arbitrary(g)),
-            accuser: NodeId::from_bytes([9; 16]),
+            accuser: NodeId::from_bytes(u128::arbitrary(g).to_be_bytes()),
             age: u16::arbitrary(g),
         }
     }
+}
+
+#[test]
+fn generator_varies_each_field() {
+    crate::generators::assert_each_field_varies(Record::arbitrary, &[]);
+}
+
+/// Turns any record into a plausible and recent one about the process `id`.
+fn about(id: NodeId, mut record: Record) -> Record {
+    record.id = id;
+    record.addr = SocketAddr::from(([10, 0, 0, 1], record.addr.port().max(1)));
+    record.incarnation.0 %= 4;
+    record.age = 0;
+    record
 }
 
 fn merge(records: &[Record]) -> Option<Rank> {
@@ -52,15 +66,16 @@ quickcheck! {
         // Tests the table, not only `Rank`: two nodes merge the same records in different orders.
         let mut net = Net::new(2, seed);
         let (a, b) = (net.unused_id(0), net.unused_id(1));
+        let id = NodeId::from_bytes([7; 16]);
+        let records: Vec<_> = records.into_iter().map(|record| about(id, record)).collect();
         let mut backwards = records.clone();
         backwards.reverse();
         backwards.extend_from_slice(&records);
         for (node, list) in [(0, &records), (1, &backwards)] {
             for record in list {
-                net.with(node, |m, cx| { m.merge_record(cx, &Record { age: 0, ..*record }, Source::Gossip(if node == 0 { a } else { b })); });
+                net.with(node, |m, cx| { m.merge_record(cx, record, Source::Gossip(if node == 0 { a } else { b })); });
             }
         }
-        let id = NodeId::from_bytes([7; 16]);
         let rank = |net: &mut Net, node| net.with(node, |m, cx| m.table.record(cx.now, id).map(|r| r.rank()));
         let (left, right) = (rank(&mut net, 0), rank(&mut net, 1));
         left == right && left == merge(&records)

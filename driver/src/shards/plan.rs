@@ -205,6 +205,23 @@ mod tests {
     }
 
     quickcheck! {
+        /// A shard only goes to a taker that has asked for it, adopts it, or evens out the loads.
+        fn plan_respects_what_each_taker_accepts(flags: Vec<(bool, bool)>, shards: Vec<(u8, u8)>) -> bool {
+            let takers: Vec<_> = (0..6).zip(flags).map(|(number, (adopts, evens_out))| {
+                Taker { id: taker(number, evens_out).id, adopts, evens_out }
+            }).collect();
+            let id = |number: u8| takers.get(usize::from(number % 12)).map(|taker| taker.id);
+            let shards: Vec<_> = shards.iter().map(|&(owner, next)| Shard { owner: id(owner), next: id(next) }).collect();
+            let find = |id| takers.iter().find(|taker| Some(taker.id) == id);
+
+            shards.iter().zip(plan(&takers, &shards)).all(|(shard, planned)| match (find(shard.owner), find(planned)) {
+                (Some(owner), Some(planned)) => owner.id == planned.id || (owner.evens_out && planned.evens_out),
+                (None, Some(planned)) => shard.next.map_or(planned.adopts, |next| next == planned.id),
+                (None, None) => shard.next.is_none() && takers.iter().all(|taker| !taker.adopts),
+                (Some(_), None) => false,
+            })
+        }
+
         fn plan_is_even_and_stays_when_a_part_is_carried_out(count: u8, shards: Vec<(u8, u8)>) -> bool {
             let takers: Vec<_> = (0..=count % 6).map(|number| taker(number, true)).collect();
             let owner = |number: u8| takers.get(usize::from(number % 8)).map(|taker| taker.id);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::{GroupId, NodeId, RaftId, WallTime};
+use crate::generators::assert_each_field_varies;
 use crate::locks::PagePart;
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::{Change, Offer};
@@ -14,11 +15,29 @@ use alloc::string::String;
 use alloc::{format, vec};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
+/// Returns mostly a number below `bound`, so that the same ones occur again. The others have up to 62 bits.
+fn few(g: &mut Gen, bound: u64) -> u64 {
+    let number = u64::arbitrary(g);
+    if u8::arbitrary(g) % 16 == 1 {
+        number >> 2
+    } else {
+        number % bound
+    }
+}
+
+fn metadata(g: &mut Gen) -> Bytes {
+    let len = if bool::arbitrary(g) {
+        0
+    } else {
+        usize::arbitrary(g) % (MAX_METADATA_BYTES + 1)
+    };
+    (0..len).map(|_| u8::arbitrary(g)).collect()
+}
+
 fn raft_id(g: &mut Gen) -> RaftId {
-    // Only a few values, so that the same ones occur again.
     RaftId {
-        node: NodeId::from_bytes([u8::arbitrary(g) % 4; 16]),
-        generation: u32::arbitrary(g) % 2,
+        node: NodeId::from_bytes((u128::from(few(g, 4)) * (1 << 64 | 1)).to_be_bytes()),
+        generation: few(g, 2) as u32,
     }
 }
 
@@ -34,19 +53,14 @@ fn key(g: &mut Gen) -> Key {
 
 fn spec(g: &mut Gen) -> LockSpec {
     let capacity = *g.choose(&[1, 3, u32::MAX]).unwrap();
-    let len = if bool::arbitrary(g) {
-        0
-    } else {
-        usize::arbitrary(g) % (MAX_METADATA_BYTES + 1)
-    };
     LockSpec {
         key: key(g),
         units: *g.choose(&[1, capacity]).unwrap(),
         capacity,
-        priority: u8::arbitrary(g) % 3,
+        priority: few(g, 3) as u8,
         wait: bool::arbitrary(g),
         ttl: u32::arbitrary(g),
-        metadata: vec![7; len].into(),
+        metadata: metadata(g),
     }
 }
 
@@ -57,11 +71,18 @@ fn list<N>(g: &mut Gen, number: fn(u64) -> N) -> Vec<N> {
 
 fn change(g: &mut Gen) -> Change {
     let owner = raft_id(g);
-    let request = RequestNumber(u64::arbitrary(g) % 8);
-    let token = Token(101 + u64::arbitrary(g) % 8);
-    let lowest_open = RequestNumber(u64::arbitrary(g) % 4);
+    let request = RequestNumber(few(g, 8));
+    let token = Token(101 + few(g, 8));
+    let lowest_open = RequestNumber(few(g, 4));
+    let offer = Offer {
+        sent_at: SentAt(u64::arbitrary(g)),
+        lease: u32::arbitrary(g),
+    };
 
     match u8::arbitrary(g) % 16 {
+        15 => Change::LiftTokens {
+            floor: 96 + few(g, 12),
+        },
         14 => Change::HandedOver,
         13 => Change::Record {
             owner,
@@ -74,13 +95,13 @@ fn change(g: &mut Gen) -> Change {
             request: RequestNumber(request.0),
             lowest_open,
             spec: spec(g),
-            offer: Offer::default(),
+            offer,
         },
         4 => Change::Grant {
             key: key(g),
             owner,
             request: RequestNumber(request.0),
-            offer: Offer::default(),
+            offer,
         },
         5 => Change::Release { owner, token },
         6 => Change::Raise {
@@ -108,44 +129,46 @@ fn change(g: &mut Gen) -> Change {
 }
 
 fn due(g: &mut Gen) -> Option<WallTime> {
-    Option::<u8>::arbitrary(g).map(|micros| WallTime::from_unix_micros(micros.into()))
+    bool::arbitrary(g).then(|| WallTime::from_unix_micros(few(g, 256)))
 }
 
-fn attempt(g: &mut Gen, outcomes: &[RunOutcome]) -> Option<Attempt> {
+fn attempt(g: &mut Gen, outcomes: &[RunOutcome], errors: &[&str]) -> Option<Attempt> {
     Some(Attempt {
         due: due(g)?,
         ended: due(g),
         outcome: *g.choose(outcomes)?,
-        host: bool::arbitrary(g).then(|| Key::new("host")).flatten(),
+        host: Key::new(g.choose(&["", "a", "host"])?),
         took_ms: Option::arbitrary(g),
         retries: Retries {
-            number: u32::arbitrary(g) % 4,
+            number: few(g, 4) as u32,
             since: due(g),
             was_interrupted: bool::arbitrary(g),
         },
         next_attempt: due(g),
-        error: None,
+        error: Key::new(g.choose(errors)?),
     })
 }
 
 fn record(g: &mut Gen) -> RunRecord {
+    let failed = RunOutcome::Failed {
+        retry: bool::arbitrary(g),
+    };
     RunRecord {
         due: due(g),
-        token: u64::arbitrary(g) % 8,
-        removal: u64::arbitrary(g) % 4,
-        success: attempt(g, &[RunOutcome::Succeeded]),
-        setback: attempt(g, &[RunOutcome::Failed { retry: true }, RunOutcome::Interrupted]).map(|setback| {
-            Attempt {
-                error: Key::new(g.choose(&["", "error"]).unwrap()),
-                ..setback
-            }
-        }),
-        started: attempt(g, &[RunOutcome::Interrupted]),
+        token: few(g, 8),
+        removal: few(g, 4),
+        success: attempt(g, &[RunOutcome::Succeeded], &[""]),
+        setback: attempt(
+            g,
+            &[failed, RunOutcome::Interrupted, RunOutcome::Missed],
+            &["", "e", "error"],
+        ),
+        started: attempt(g, &[RunOutcome::Interrupted], &[""]),
         missed: due(g).map(|due| MissedRun {
             due,
             is_made_up: bool::arbitrary(g),
         }),
-        revision: u32::arbitrary(g) % 2,
+        revision: few(g, 2) as u32,
     }
 }
 
@@ -237,9 +260,28 @@ fn condition(g: &mut Gen) -> Condition {
     }
 }
 
+fn row(g: &mut Gen) -> LockRow {
+    let token = Option::<u64>::arbitrary(g).filter(|&token| token > 0);
+    LockRow {
+        key: key(g),
+        capacity: u32::arbitrary(g),
+        waiting: u32::arbitrary(g),
+        owner: raft_id(g),
+        token,
+        units: u32::arbitrary(g),
+        ttl_ms: u32::arbitrary(g),
+        left_ms: token.map(|_| u32::arbitrary(g)),
+        age_ms: u32::arbitrary(g),
+        revoked: bool::arbitrary(g),
+        metadata: metadata(g),
+    }
+}
+
 fn page(g: &mut Gen) -> LockPage {
-    let (table, now) = (table(g), crate::base::Instant::ZERO);
-    crate::locks::lease::page(&table, &filter(g), None, now, |_| None, |_, _| None)
+    LockPage {
+        rows: (0..u8::arbitrary(g) % 3).map(|_| row(g)).collect(),
+        next: bool::arbitrary(g).then(|| cursor(g)),
+    }
 }
 
 fn denial(g: &mut Gen) -> Denial {
@@ -269,7 +311,11 @@ fn reply(g: &mut Gen) -> LockReply {
     match u8::arbitrary(g) % 16 {
         15 => LockReply::RunsListed {
             request,
-            runs: vec![(key(g), record(g))],
+            runs: batch(g).records,
+        },
+        14 => LockReply::Raised {
+            token,
+            ttl: u32::arbitrary(g),
         },
         13 => LockReply::RunRead {
             request,
@@ -726,6 +772,13 @@ impl Arbitrary for LockMessage {
             Self::Reply(reply(g))
         }
     }
+}
+
+#[test]
+fn generators_vary_each_field() {
+    // A filter with an error is never sent.
+    assert_each_field_varies(LockMessage::arbitrary, &["LockFilter.error"]);
+    assert_each_field_varies(change, &[]);
 }
 
 /// Returns whether the encoding of a value decodes to it, and no shorter part of it decodes at all.

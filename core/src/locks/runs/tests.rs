@@ -2,7 +2,7 @@
 
 use super::*;
 use alloc::string::ToString as _;
-use quickcheck::quickcheck;
+use quickcheck::{Arbitrary, Gen, quickcheck};
 
 /// Size of a record whose key has one byte.
 const COST: usize = 65;
@@ -85,15 +85,82 @@ fn only_final_outcome_finishes_a_run_and_last_success_stays() {
     );
 }
 
-quickcheck! {
-    /// Each record is written by a holder that has read the one before. Processes hand them over in any
-    /// order.
-    fn last_record_wins_in_any_order(steps: Vec<(u8, bool)>, order: Vec<usize>) -> bool {
+/// The record of a job after each of its updates. Each is written by a holder that has read the one before.
+#[derive(Clone, Debug)]
+pub(super) struct History(pub(super) Vec<RunRecord>);
+
+/// Returns a time within a minute of `due`.
+fn near(g: &mut Gen, due: WallTime) -> Option<WallTime> {
+    let micros = Option::<u64>::arbitrary(g)?;
+    Some(WallTime::from_unix_micros(
+        due.as_unix_micros() + micros % 60_000_000,
+    ))
+}
+
+fn any_attempt(g: &mut Gen, due: WallTime, outcome: RunOutcome) -> Attempt {
+    let errors: &[&str] = if outcome == RunOutcome::Succeeded {
+        &[""]
+    } else {
+        &["", "error"]
+    };
+    Attempt {
+        due,
+        ended: near(g, due),
+        outcome,
+        host: Key::new(g.choose(&["", "a", "b"]).unwrap()),
+        took_ms: Option::arbitrary(g),
+        retries: Retries {
+            number: u32::arbitrary(g).max(1),
+            since: near(g, due),
+            was_interrupted: bool::arbitrary(g),
+        },
+        next_attempt: near(g, due),
+        error: Key::new(g.choose(errors).unwrap()),
+    }
+}
+
+impl Arbitrary for History {
+    fn arbitrary(g: &mut Gen) -> Self {
         let mut records = Vec::from([run(0, 1)]);
-        for (number, (token, is_removal)) in (1..).zip(steps) {
-            let due = (!is_removal).then_some(number);
-            records.push(after(records.last(), token.into(), due));
+        for number in 1..u64::arbitrary(g) % 12 {
+            let fraction = if bool::arbitrary(g) {
+                0
+            } else {
+                u64::arbitrary(g) % 1_000_000
+            };
+            let due = WallTime::from_unix_micros(secs(100 * number).as_unix_micros() + fraction);
+            let failed = RunOutcome::Failed {
+                retry: bool::arbitrary(g),
+            };
+            let outcomes = [
+                RunOutcome::Succeeded,
+                failed,
+                RunOutcome::Interrupted,
+                RunOutcome::Missed,
+            ];
+            let outcome = *g.choose(&outcomes).unwrap();
+
+            let update = match u8::arbitrary(g) % 6 {
+                0 => RunUpdate::Removed,
+                1 => RunUpdate::Started(any_attempt(g, due, RunOutcome::Interrupted)),
+                _ => RunUpdate::Ended(any_attempt(g, due, outcome)),
+            };
+            let token = u64::arbitrary(g) >> (2 + u8::arbitrary(g) % 62);
+            records.push(RunRecord::after(records.last(), token, &update));
         }
+        Self(records)
+    }
+}
+
+#[test]
+fn generator_varies_each_field() {
+    crate::generators::assert_each_field_varies(History::arbitrary, &[]);
+}
+
+quickcheck! {
+    /// Processes hand the records over in any order.
+    fn last_record_wins_in_any_order(history: History, order: Vec<usize>) -> bool {
+        let History(records) = history;
         let last = records[records.len() - 1].clone();
         let earlier = order.iter().map(|index| &records[index % records.len()]);
         let merge = |merged: RunRecord, record| merged.merge(record);

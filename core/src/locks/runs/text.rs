@@ -265,6 +265,7 @@ fn unescape(text: &str) -> Option<Key> {
 mod tests {
     use super::*;
     use crate::locks::RunUpdate;
+    use crate::locks::runs::tests::History;
     use quickcheck::quickcheck;
 
     fn finished(due: u64, outcome: RunOutcome, last: Option<&RunRecord>) -> RunRecord {
@@ -385,19 +386,59 @@ mod tests {
         assert!(parse(&Carried::new(&table, parse(&stored), None).text).eq([(key, removal)]));
     }
 
+    /// Returns what the witness keeps of an attempt that has not finished its run.
+    fn kept_of_unfinished(attempt: &Attempt) -> Attempt {
+        Attempt {
+            due: attempt.due,
+            ended: None,
+            outcome: attempt.outcome,
+            host: None,
+            took_ms: None,
+            retries: Retries {
+                number: attempt.retries.number,
+                since: attempt.retries.since.map(whole_seconds),
+                was_interrupted: attempt.retries.number > 1,
+            },
+            next_attempt: None,
+            error: None,
+        }
+    }
+
+    /// Returns what the witness keeps of a record.
+    fn kept(record: &RunRecord) -> RunRecord {
+        let success = record.success.as_ref().map(|success| {
+            let mut kept = Attempt::new(success.due, RunOutcome::Succeeded);
+            kept.ended = success.ended.map(whole_seconds);
+            kept
+        });
+        let failed_run = record
+            .due
+            .filter(|&due| success.as_ref().is_none_or(|success| success.due < due));
+        let failure = failed_run.map(|due| Attempt::new(due, RunOutcome::Failed { retry: false }));
+
+        let is_unfinished = |setback: &&Attempt| record.started.is_none() && !setback.outcome.is_final();
+        let unfinished = record.setback.as_ref().filter(is_unfinished);
+        RunRecord {
+            due: record.due,
+            token: record.token,
+            removal: record.removal,
+            success,
+            setback: unfinished.map(kept_of_unfinished).or(failure),
+            started: record.started.as_ref().map(kept_of_unfinished),
+            missed: None,
+            revision: 0,
+        }
+    }
+
     quickcheck! {
-        fn record_round_trips(key: String, outcomes: Vec<usize>) -> bool {
+        fn record_round_trips(key: String, history: History) -> bool {
             let Some(key) = Key::new(&key) else { return true };
-            let mut record = RunRecord::after(None, 7, &RunUpdate::Removed);
-            let [failed, retried] = [false, true].map(|retry| RunOutcome::Failed { retry });
-            for (due, outcome) in (0..).zip(outcomes) {
-                let outcome = [RunOutcome::Succeeded, RunOutcome::Interrupted, failed, retried][outcome % 4];
-                record = finished(due, outcome, Some(&record));
+            for record in &history.0 {
+                let text = encode(&key, record, Setback::Include);
+                assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "{text}");
+                assert_eq!(Vec::from_iter(parse(&text)), [(key.clone(), kept(record))]);
             }
-            // The witness keeps no missed runs.
-            record.missed = None;
-            let text = encode(&key, &record, Setback::Include);
-            text.bytes().all(|byte| byte.is_ascii_graphic()) && parse(&text).eq([(key, record)])
+            true
         }
 
         fn malformed_entry_is_skipped(text: String) -> bool {

@@ -6,7 +6,7 @@ use crate::messaging::numbers::{FeedKey, ValueNumber};
 use crate::wire::Tagged as _;
 use crate::wire::vectors::check;
 use crate::wire::{Reader, put_frame};
-use quickcheck::quickcheck;
+use quickcheck::{Arbitrary, Gen, quickcheck};
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut buf = Vec::new();
@@ -22,64 +22,87 @@ fn is_exact<T: Wire + PartialEq>(frame: T) -> bool {
     is_equal && T::decode_exact(&body).is_err()
 }
 
+fn lane(choice: u8) -> LaneId {
+    [LaneId::Ordered, LaneId::Unordered, LaneId::Values][usize::from(choice % 3)]
+}
+
+fn call_head(g: &mut Gen, max_key: usize) -> CallHead {
+    CallHead {
+        id: MessageId(u64::arbitrary(g)),
+        timeout: Timeout(u32::arbitrary(g)),
+        topic_len: u8::arbitrary(g).max(1),
+        key_len: (usize::arbitrary(g) % (max_key + 1)) as u16,
+    }
+}
+
+impl Arbitrary for Head {
+    fn arbitrary(g: &mut Gen) -> Self {
+        let id = MessageId(u64::arbitrary(g));
+        let feed = FeedKey(u64::arbitrary(g));
+        let number = ValueNumber(u64::arbitrary(g) >> 3);
+
+        match u8::arbitrary(g) % 9 {
+            0 => Self::Data(call_head(g, 0)),
+            1 => Self::Request(call_head(g, NewMessage::MAX_KEY)),
+            2 => Self::Subscribe(call_head(g, NewMessage::MAX_KEY)),
+            3 => Self::Value { id, number },
+            4 => Self::SharedValue { feed, number },
+            5 => Self::Mark(frame::Mark {
+                feed,
+                number,
+                id,
+                value: ValueNumber(u64::arbitrary(g) >> 3),
+                count: 1 + u8::arbitrary(g) % frame::Mark::MAX_COUNT,
+            }),
+            6 => Self::Cancel(id),
+            7 => Self::LeaveNotice {
+                confirms: bool::arbitrary(g),
+            },
+            _ => Self::Response {
+                id,
+                status: u8::arbitrary(g),
+            },
+        }
+    }
+}
+
+#[test]
+fn generator_varies_each_field() {
+    crate::generators::assert_each_field_varies(Head::arbitrary, &[]);
+}
+
 quickcheck! {
-    fn fragments_round_trip(numbers: (u64, u64, u64, u64), choice: (u8, bool, bool), payload: Vec<u8>) -> bool {
-        let (kind, begins, end) = choice;
-        let sequence = |number: u64| Sequence(number >> 3);
-        let (id, payload) = (MessageId(numbers.2), [&b"tk"[..], &payload].concat());
-        let call = CallHead { id, timeout: Timeout(numbers.3 as u32), topic_len: 1, key_len: 0 };
-        let head = match kind % 6 {
-            0 => Head::Data(call),
-            1 => Head::Request(CallHead { key_len: 1, ..call }),
-            2 => Head::Subscribe(call),
-            3 => Head::Value { id, number: ValueNumber(numbers.3 >> 3) },
-            4 => Head::SharedValue { feed: FeedKey(numbers.2), number: ValueNumber(numbers.3 >> 3) },
-            _ => Head::Response { id, status: kind },
-        };
-        let total = payload.len() as u32 + u32::from(!end);
+    fn fragments_round_trip(head: Head, numbers: (u64, u64, u16), flags: (bool, bool), data: Vec<u8>) -> bool {
+        let (epoch, sequence, more) = numbers;
+        let has_bytes = !matches!(head, Head::Mark(_) | Head::Cancel(_) | Head::LeaveNotice { .. });
+        let (begins, end) = if has_bytes { flags } else { (true, true) };
+
+        let names = head.call().map_or(1, |call| usize::from(call.topic_len) + usize::from(call.key_len));
+        let payload = if has_bytes { [vec![b'n'; names], data].concat() } else { Vec::new() };
+        let rest = if end { 0 } else { 1 + u32::from(more) };
         let fragment = Fragment {
             kind: head.tag(),
-            epoch: Epoch(numbers.0),
-            sequence: sequence(numbers.1),
-            begin: begins.then_some(Begin { head, total }),
+            epoch: Epoch(epoch),
+            sequence: Sequence(sequence >> 3),
+            begin: begins.then_some(Begin { head, total: payload.len() as u32 + rest }),
             end,
             payload: &payload,
         };
-        let body = encoded(|buf| fragment.put(buf));
-        Fragment::decode(fragment.kind, &body) == Ok(fragment)
-    }
-
-    fn marks_round_trip_and_carry_no_bytes(feed: u64, number: u64, id: u64, value: u64) -> bool {
-        let head = Head::Mark(frame::Mark {
-            feed: FeedKey(feed),
-            number: ValueNumber(number >> 3),
-            id: MessageId(id),
-            value: ValueNumber(value >> 3),
-            count: 1 + value as u8 % frame::Mark::MAX_COUNT,
-        });
-        let fragment = Fragment {
-            kind: kind::MARK,
-            epoch: Epoch(1),
-            sequence: Sequence(2),
-            begin: Some(Begin { head, total: 0 }),
-            end: true,
-            payload: &[],
-        };
 
         let mut body = encoded(|buf| fragment.put(buf));
-        assert_eq!(Fragment::decode(kind::MARK, &body), Ok(fragment));
+        assert_eq!(Fragment::decode(fragment.kind, &body), Ok(fragment));
 
         body.push(0);
-        Fragment::decode(kind::MARK, &body).is_err()
+        has_bytes || Fragment::decode(fragment.kind, &body).is_err()
     }
 
-    fn acks_round_trip(ordered: bool, epoch: u64, cumulative: u64, pairs: Vec<(u16, u16)>) -> bool {
+    fn acks_round_trip(choice: u8, epoch: u64, cumulative: u64, pairs: Vec<(u16, u16)>) -> bool {
         let mut ranges = Ranges::default();
         for (i, &(gap, len)) in pairs.iter().enumerate() {
             assert_eq!(ranges.push(gap, len), i < frame::MAX_RANGES);
         }
         let ack = Ack {
-            lane: if ordered { LaneId::Ordered } else { LaneId::Unordered },
+            lane: lane(choice),
             epoch: Epoch(epoch),
             cumulative: Sequence(cumulative >> 3),
             ranges,
@@ -87,13 +110,13 @@ quickcheck! {
         is_exact(ack)
     }
 
-    fn small_frames_round_trip(generation: u64, epoch: u64, number: u64) -> bool {
+    fn small_frames_round_trip(generation: u64, epoch: u64, number: u64, choice: u8) -> bool {
         let (generation, epoch, sequence) = (Generation(generation), Epoch(epoch), Sequence(number >> 3));
         is_exact(Open { generation })
             && is_exact(Opened { generation, epoch })
             && is_exact(Stale { epoch })
-            && is_exact(Skip { lane: LaneId::Unordered, epoch, to: sequence })
-            && is_exact(Refused { lane: LaneId::Ordered, epoch, sequence })
+            && is_exact(Skip { lane: lane(choice), epoch, to: sequence })
+            && is_exact(Refused { lane: lane(choice), epoch, sequence })
     }
 
     fn lost_round_trips(acknowledged: bool, number: u64, topic: Vec<u8>) -> bool {

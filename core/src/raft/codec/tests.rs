@@ -1,5 +1,6 @@
 use super::super::log::Log;
 use super::*;
+use crate::generators::assert_each_field_varies;
 use crate::wire::put_frame;
 use crate::wire::vectors::check;
 use alloc::vec;
@@ -149,6 +150,12 @@ impl Arbitrary for Envelope {
             message: message(g),
         }
     }
+}
+
+#[test]
+fn generators_vary_each_field() {
+    assert_each_field_varies(Envelope::arbitrary, &[]);
+    assert_each_field_varies(Decisions::arbitrary, &[]);
 }
 
 fn body(envelope: &Envelope) -> Vec<u8> {

@@ -318,6 +318,21 @@ mod tests {
             bytes.len() <= max_len && only_group(&Report::decode(bytes, None).unwrap()).count() == count
         }
 
+        fn report_round_trips(attempts: u32, texts: (String, Option<String>), times: (u64, Option<u64>)) -> bool {
+            let (error, host) = texts;
+            let (failed_at, next_attempt) = times;
+            let failure = Failure {
+                attempts,
+                error: bounded(error),
+                at: at(failed_at >> 8),
+                host: host.clone(),
+                next_attempt: next_attempt.map(|micros| at(1 + (micros >> 8))),
+            };
+
+            let sent = report(0..2, &failure);
+            Report::decode(sent.encode(usize::MAX), host.as_deref()) == Some(sent)
+        }
+
         fn arbitrary_bytes_never_panic(bytes: Vec<u8>) -> bool {
             let decoded = Report::decode(bytes.into(), None).unwrap_or_default();
             decoded.groups.values().all(|group| group.rows.len() <= MAX_ROWS)
