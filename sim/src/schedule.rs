@@ -78,6 +78,8 @@ pub struct Schedule {
     /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches
     /// them.
     pub small: bool,
+    /// Whether quorate's own tests draw the members' other settings from the seed.
+    pub tuned: bool,
     /// The cryptography that the nodes use.
     pub crypto: Crypto,
     /// Whether members with a witness also have seeds. Otherwise they find each other through its record.
@@ -121,6 +123,7 @@ impl Default for Schedule {
             max_ttl: Duration::from_secs(30),
             fast: false,
             small: false,
+            tuned: false,
             crypto: Crypto::Simulated,
             seeds: true,
             by_name: true,

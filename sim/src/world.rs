@@ -294,7 +294,7 @@ const MAX_HOSTS: u32 = 1 << 20;
 pub const ATTACKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 9)), 7000);
 
 /// Returns a host's home address.
-pub(crate) fn home_of(host: Host) -> SocketAddr {
+pub fn home_of(host: Host) -> SocketAddr {
     let offset = u32::try_from(host.0).unwrap_or(MAX_HOSTS).min(MAX_HOSTS);
     SocketAddr::from((Ipv4Addr::from(FIRST + offset), PORT))
 }

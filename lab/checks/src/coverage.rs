@@ -1,6 +1,8 @@
 //! Counters for rare situations. A situation that never occurs was never tested.
 
 mod combinations;
+#[macro_use]
+pub(crate) mod features;
 #[cfg(test)]
 mod tests;
 
@@ -173,6 +175,8 @@ struct NodeHistory {
     members: usize,
     had_quorum: Option<bool>,
     dns_failed: bool,
+    /// Whether a fault has begun while it was running.
+    has_met_fault: bool,
     paused: Option<Instant>,
     /// The highest number of an opened datagram from each sender.
     newest: BTreeMap<NodeIndex, u64>,
@@ -230,10 +234,12 @@ impl Coverage {
         let counts = self.tally.situations.iter().map(Cell::get);
         let mut all = self.tally.combinations.borrow().clone();
         all.extend(NAMES.iter().copied().zip(counts));
+        all.extend(features::counts());
         all
     }
 
     pub(crate) fn new(tally: Tally) -> Self {
+        features::reset();
         Self {
             tally,
             ..Self::default()
@@ -462,8 +468,20 @@ impl Coverage {
             self.tally.count_combination(name);
         }
 
+        for (node, process) in world.processes() {
+            let is_running = process.member && process.ended.is_none();
+            if is_running && !self.state(node).has_met_fault {
+                self.state(node).has_met_fault = true;
+                features::count_settings(&process.config);
+            }
+        }
+
         match kind {
-            FaultKind::Rotate => self.rotating.push(number),
+            FaultKind::Rotate => {
+                // Observers cannot read the keys of a process, but this fault changes them.
+                features::count_setting("security");
+                self.rotating.push(number);
+            }
             FaultKind::ZoneOutage { zone } if has_voter_in(world, zone) => {
                 self.count(Situation::VoterZoneLost)
             }
@@ -563,8 +581,12 @@ impl Observer for Coverage {
                     self.count(Situation::LongPause);
                 }
             }
-            SimEvent::FaultBegan { number, kind } => self.on_fault(world, number, kind),
+            SimEvent::FaultBegan { number, kind } => {
+                features::on_fault_began();
+                self.on_fault(world, number, kind);
+            }
             SimEvent::FaultEnded { number } => {
+                features::on_fault_ended();
                 if let Some(at) = self.rotating.iter().position(|&rotating| rotating == number) {
                     self.rotating.swap_remove(at);
                     self.count(Situation::RotationDone);

@@ -8,6 +8,7 @@ mod tests;
 
 use crate::checkers::{rules, with_checkers};
 use crate::coverage::Coverage;
+use crate::settings;
 use crate::workload::deployments::Service;
 use crate::workload::program::{Phase, Program, SHARD_CHECKS};
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
@@ -111,7 +112,7 @@ where
     report
 }
 
-/// Like [`lab::drive`], but adds the counts of rules and rare situations to the report.
+/// Like [`lab::drive`], but tunes the settings, and adds the counts of rules and rare situations to the report.
 fn drive<A: App>(
     schedule: &Schedule,
     observers: Vec<Box<dyn Observer>>,
@@ -120,6 +121,10 @@ fn drive<A: App>(
 ) -> (Report, Vec<Box<dyn Observer>>) {
     // Discard the rule counts that earlier runs have left on this thread.
     rules::take_counts();
+
+    let tuned = schedule.clone();
+    let build =
+        |builder: Builder| build(builder.config(move |host, config| settings::tune(&tuned, host, config)));
     let (mut report, sim) = lab::drive(schedule, observers, build, phases);
 
     if let Some(coverage) = sim.observer::<Coverage>() {

@@ -324,6 +324,7 @@ impl Schedule {
         visit("max_ttl", Field::Time(&mut self.max_ttl, MAX_TTL));
         visit("fast", Field::Flag(&mut self.fast));
         visit("small", Field::Flag(&mut self.small));
+        visit("tuned", Field::Flag(&mut self.tuned));
         visit("crypto", Field::Choice(&mut self.crypto));
         visit("seeds", Field::Flag(&mut self.seeds));
         visit("by_name", Field::Flag(&mut self.by_name));

@@ -128,6 +128,7 @@ impl Schedule {
             max_ttl,
             fast: one_in(2, "fast"),
             small: one_in(4, "small"),
+            tuned: one_in(2, "tuned"),
             crypto: if one_in(16, "crypto") {
                 Crypto::Real
             } else {

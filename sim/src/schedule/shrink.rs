@@ -251,6 +251,7 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.voters = false,
     |run| run.witness = false,
     |run| run.max_ttl = Schedule::default().max_ttl,
+    |run| run.tuned = false,
     |run| run.small = false,
     |run| run.fast = false,
 ];

@@ -26,7 +26,7 @@ pub use crate::recovery::{
 pub use crate::report::{drive, observed, panic_message};
 pub use crate::schedule::Workload;
 pub use crate::twice::run as run_twice;
-pub use crate::world::{ATTACKER, START};
+pub use crate::world::{ATTACKER, START, home_of};
 
 #[doc(hidden)]
 impl Builder {

@@ -117,7 +117,7 @@ rules! {
         ProgramEndsInCalm, DriverReturnsToIdle,
         // program
         WorkersFitCapacity, WorkStopsWithLease, OldInstanceIsNotPolled, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
-        ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
+        ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestedRunHasSucceeded, RequestRunsAtMostOnce,
         RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests, StreamHasNoGap, StreamEndsWithError,
         EndedStreamIsComplete, SubscriberLeavesOnce,
     }

@@ -13,20 +13,22 @@ mod ledger;
 mod locks;
 mod messages;
 mod services;
+mod siblings;
 
 use bytes::Bytes;
 pub(crate) use calm::SHARD_CHECKS;
 use counters::Counters;
 use failures::AllFailures;
 use feeds::Feeds;
+pub(crate) use hogs::Overload;
 use ledger::Ledger;
-use quorate_core::{Duration, Instant};
+use quorate_core::{Duration, Instant, KeyRing, SecretKey, Security};
 use quorate_driver::{Cluster, Election, Entities, Shards};
 use quorate_sim::lab::{Random, START};
 use quorate_sim::{Env, FaultKind, NodeIndex, Schedule};
 use services::{NAMED, Plan};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// Maximum time of a step after the recovery, when nothing disturbs it.
@@ -56,6 +58,8 @@ pub(crate) struct Program {
     plan: Plan,
     /// Whether a wall clock can be wrong, so that a process plans a run for hours later.
     has_wrong_time: bool,
+    /// Whether a fault changes the keys, so that the program has to leave them alone.
+    has_rotation: bool,
     ledger: Rc<Ledger>,
     counters: Counters,
     feeds: Feeds,
@@ -78,6 +82,10 @@ impl Program {
                     FaultKind::Wall { .. } | FaultKind::Blackout { .. } | FaultKind::Jump { .. }
                 )
             }),
+            has_rotation: schedule
+                .faults
+                .iter()
+                .any(|fault| fault.kind == FaultKind::Rotate),
             ledger: Rc::new(Ledger::new(schedule)),
             counters: Counters::default(),
             feeds: Feeds::default(),
@@ -133,15 +141,14 @@ impl Program {
 
     /// Runs in each process.
     pub(crate) async fn run(self: Rc<Self>, cluster: Cluster, env: Env) {
+        let counters = cluster.byte_topic(counters::TOPIC);
         let first = User {
             election: cluster.elect(ELECTION),
             named: cluster.named_shards(NAMED, self.plan.names()),
-            counters: cluster
-                .byte_topic(counters::TOPIC)
-                .entities()
-                .shards(self.plan.numbered),
+            counters: call!(counters.entities().shards(self.plan.numbered)),
             feeds: feeds::entities(&cluster),
             failed: Rc::default(),
+            overloads: Rc::default(),
             random: Random::new(0, "user", 0),
             program: Rc::clone(&self),
             env: env.clone(),
@@ -151,15 +158,21 @@ impl Program {
 
         env.spawn(user().serve());
         env.spawn(user().serve_large());
-        env.spawn(user().serve_flood());
+        for topic in hogs::FLOODS {
+            env.spawn(user().serve_flood(topic));
+        }
 
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
             let (observed, mut loops) = user().subscribe().await;
             loops.extend([env.spawn(user().run_shards()), env.spawn(user().run_schedule())]);
+            loops.extend(user().spawn_siblings());
+
             let hog = user().draw_hog();
             let mut tasks: Vec<_> = (0..TASKS).map(|_| env.spawn(user().load())).collect();
-            tasks.extend(hog.map(|hog| env.spawn(user().hog_during_chaos(hog))));
+            if let Some(hog) = hog {
+                tasks.extend([(); 2].map(|()| env.spawn(user().hog_during_chaos(hog))));
+            }
             for task in tasks {
                 task.await;
             }
@@ -195,6 +208,8 @@ struct User {
     feeds: Entities<Bytes, Bytes>,
     /// How often the work of this process's leaders and shards has failed.
     failed: Rc<Cell<u64>>,
+    /// The overloads that this process has caused so far.
+    overloads: Rc<RefCell<BTreeSet<Overload>>>,
     env: Env,
     random: Random,
 }
@@ -210,6 +225,7 @@ impl User {
             counters: self.counters.clone(),
             feeds: self.feeds.clone(),
             failed: Rc::clone(&self.failed),
+            overloads: Rc::clone(&self.overloads),
             env: self.env.clone(),
             random: Random::new(self.env.random(), "user", 0),
         }
@@ -238,7 +254,7 @@ impl User {
 
             let env = self.env.clone();
             let operation = async {
-                match self.random.below(42) {
+                match self.random.below(45) {
                     0..14 => self.use_locks().await,
                     14..17 => self.use_election().await,
                     17..21 => self.use_jobs().await,
@@ -246,6 +262,7 @@ impl User {
                     24..30 => self.use_messages(lanes).await,
                     30..34 => self.use_entities().await,
                     34..40 => self.use_feeds().await,
+                    40..42 => self.use_siblings().await,
                     _ => self.use_node().await,
                 }
             };
@@ -269,29 +286,71 @@ impl User {
         let time_for_saves = Duration::from_secs(10);
         let lets_save = self.random.one_in(2);
 
-        match self.random.below(32) {
-            0 if may_stop(time_for_saves) && lets_save => cluster.shutdown().await,
+        match self.random.below(48) {
+            0 if may_stop(time_for_saves) && lets_save => call!(cluster.shutdown()).await,
             0 if may_stop(Duration::ZERO) => cluster.shutdown_within(Duration::ZERO).await,
-            1 if may_stop(time) => cluster.shutdown_within(time).await,
+            1 if may_stop(time) => call!(cluster.shutdown_within(time)).await,
             2..8 => {
-                let _ = cluster.refresh_seeds().await;
+                let _ = call!(cluster.refresh_seeds()).await;
             }
             8..14 => {
-                let _ = cluster.ping_coordinator(time).await;
+                let _ = call!(cluster.ping_coordinator(time)).await;
             }
             14..20 => {
-                let _ = cluster.health().await;
+                let _ = call!(cluster.health()).await;
             }
             20..24 => {
-                let _ = self.env.timeout(time, cluster.wait_for_quorum()).await;
+                let _ = self.env.timeout(time, call!(cluster.wait_for_quorum())).await;
             }
             24..26 => {
-                let _ = cluster.list_entities(None, 5).await;
+                let _ = call!(cluster.list_entities(None, 5)).await;
             }
             26..29 => self.use_failure_list().await,
+            29..32 => {
+                let _ = call!(cluster.status()).await;
+            }
+            32..35 => {
+                let _ = self.env.timeout(time, call!(cluster.ready())).await;
+            }
+            35..38 => self.check_sleep(time).await,
+            38..41 => self.change_keys().await,
+            41..44 => {
+                let timeout = self.random.millis(2_000, 10_000);
+                call!(cluster.set_watchdog_timeout(timeout));
+            }
             _ => {
-                let _ = self.env.timeout(time, cluster.closed()).await;
+                let _ = self.env.timeout(time, call!(cluster.closed())).await;
             }
         }
+    }
+
+    async fn check_sleep(&self, time: Duration) {
+        let began = self.env.now();
+        let result = call!(self.cluster.sleep(time)).await;
+
+        let slept = self.env.now() - began;
+        if result.is_ok() && slept < time {
+            self.report(Err(format!("a sleep of {time:?} ends after {slept:?}")));
+        }
+    }
+
+    /// Makes the node accept up to two keys besides the cluster's, which differ from those of its peers.
+    async fn change_keys(&mut self) {
+        if self.program.has_rotation || !self.env.is_member() {
+            return;
+        }
+        let Security::Keys(cluster_keys) = quorate_sim::config().security else {
+            return;
+        };
+
+        let mut keys = cluster_keys.keys().to_vec();
+        for number in 0..self.random.below(3) {
+            let mut bytes = [number as u8; 32];
+            bytes[..8].copy_from_slice(&self.env.random().to_le_bytes());
+            keys.push(SecretKey::from_bytes(bytes));
+        }
+
+        let keys = KeyRing::from_keys(keys).expect("a few different keys");
+        let _ = call!(self.cluster.set_keys(keys)).await;
     }
 }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::fault::{Delay, Host, HostSet};
+use crate::frame::FrameType;
 use crate::schedule::{Crypto, Workload};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
@@ -15,30 +16,55 @@ impl Arbitrary for AnySchedule {
     fn arbitrary(g: &mut Gen) -> Self {
         let hosts = 1 + usize::arbitrary(g) % 64;
         let chaos = time(g, crate::schedule::MAX_CHAOS);
-        let mut schedule = Schedule {
-            chaos,
-            ..Schedule::default()
-        };
-        schedule.each_field(&mut |name, field| match name {
-            "hosts" | "chaos" | "observers" => {}
-            _ => fill(g, field, hosts),
-        });
-        schedule.hosts = hosts;
-        schedule.observers = usize::arbitrary(g) % hosts;
 
-        for _ in 0..g.size() % 20 {
+        // The printer and the parser use `each_field`. This must not, or a field that it lacks would not vary.
+        let witness = bool::arbitrary(g);
+        let mut schedule = Schedule {
+            seed: u64::arbitrary(g),
+            hosts,
+            observers: usize::arbitrary(g) % hosts,
+            zones: u8::arbitrary(g) % (crate::schedule::MAX_ZONES + 1),
+            cluster_size: if witness { 0 } else { u8::arbitrary(g) % 16 },
+            voters: bool::arbitrary(g),
+            witness,
+            max_ttl: time(g, Duration::from_secs(300)).max(Duration::from_secs(1)),
+            fast: bool::arbitrary(g),
+            small: bool::arbitrary(g),
+            tuned: bool::arbitrary(g),
+            crypto: *g.choose(&[Crypto::Simulated, Crypto::Real]).unwrap(),
+            seeds: bool::arbitrary(g),
+            by_name: bool::arbitrary(g),
+            hints: bool::arbitrary(g),
+            program: bool::arbitrary(g),
+            deployments: bool::arbitrary(g),
+            single_faults: u8::arbitrary(g) % 101,
+            chaos,
+            workload: Workload {
+                messages: u32::arbitrary(g) % 60_001,
+                requests: u32::arbitrary(g) % 60_001,
+                locks: u32::arbitrary(g) % 60_001,
+                max_size: u32::arbitrary(g) % ((1 << 20) + 1),
+            },
+            faults: Vec::new(),
+        };
+
+        for _ in 0..usize::arbitrary(g) % 20 {
             let mut kind = *g.choose(&FaultKind::blanks()).unwrap();
             kind.each_field(&mut |_, field| fill(g, field, hosts));
             let at = time(g, chaos);
             let duration = time(g, chaos - at);
-            schedule.faults.push(Fault::new(at, duration, kind));
+            let frame = FrameType::named(g.choose(FrameType::NAMES).unwrap());
+            let on = frame.filter(|_| bool::arbitrary(g));
+            schedule.faults.push(Fault {
+                at,
+                duration,
+                kind,
+                on,
+            });
         }
 
-        if schedule.witness {
-            schedule.cluster_size = 0;
-        }
-        schedule.max_ttl = schedule.max_ttl.max(Duration::from_secs(1));
-        Self(schedule)
+        // A fault may name a zone that the schedule doesn't have.
+        Self(schedule.without_invalid_faults())
     }
 }
 
@@ -135,7 +161,7 @@ fn schedule_is_parsed_from_text() {
     assert_eq!(
         schedule.to_string(),
         "seed 0x2a\nhosts 3\nobservers 0\nzones 0\ncluster_size 0\nvoters false\nwitness false\nmax_ttl 30s\n\
-         fast false\nsmall false\ncrypto real\nseeds true\nby_name true\nhints false\nprogram false\ndeployments false\nsingle_faults 0\nchaos 120s\n\
+         fast false\nsmall false\ntuned false\ncrypto real\nseeds true\nby_name true\nhints false\nprogram false\ndeployments false\nsingle_faults 0\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
          10s crash host=2\n\
@@ -209,7 +235,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: unknown setting 'host', expected a fault's start time or one of seed, \
-             hosts, observers, zones, cluster_size, voters, witness, max_ttl, fast, small, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
+             hosts, observers, zones, cluster_size, voters, witness, max_ttl, fast, small, tuned, crypto, seeds, by_name, hints, program, deployments, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",

@@ -22,9 +22,16 @@ pub(super) fn lose_witness(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut
     let began = sim.now();
     sim.run_until(2 * max_ttl, |sim| sim.app(holder).probe.loss().is_some());
     let lasted = sim.now() - began;
+
+    // The promise is for the default drift. The mandate, the lease and its holder each allow for any more.
+    let more_drift = cluster
+        .config
+        .drift_permille
+        .saturating_sub(Config::default().drift_permille);
+    let promised = max_ttl * 3 / 4 - max_ttl * 3 * u32::from(more_drift) / 1000;
     sim.expect(check!(
         LocksOutlastWitness,
-        lasted >= max_ttl * 3 / 4,
+        lasted >= promised,
         "{holder} loses its lock {lasted:?} after the witness has begun to fail with {how:?}"
     ));
 
@@ -92,7 +99,8 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
         .map(|(_, process)| process.config.max_ttl)
         .max()
         .unwrap_or_default();
-    let mut grace = AT_ONCE + max_ttl * 102 / 100;
+    let drift = max_ttl * u32::from(cluster.config.drift_permille) / 1000;
+    let mut grace = AT_ONCE + max_ttl + 2 * drift;
     if cluster.has_witness() {
         // The last leader releases the record. After a crash, the wait for its leases precedes the new group.
         if restart == AllCrash {

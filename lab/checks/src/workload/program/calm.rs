@@ -43,10 +43,10 @@ impl User {
         let observed = Rc::new(Observed::default());
         let mut tasks = Vec::new();
 
-        if let Ok(mut watch) = self.cluster.watch_lock(WATCHED).await {
+        if let Ok(mut watch) = call!(self.cluster.watch_lock(WATCHED)).await {
             let observed = Rc::clone(&observed);
             tasks.push(self.env.spawn(async move {
-                while let Some(info) = watch.next().await {
+                while let Some(info) = call!(watch.next()).await {
                     let tokens = info.holders.iter().map(|row| row.token).collect();
                     observed.holders.replace(Some(tokens));
                 }
@@ -54,10 +54,10 @@ impl User {
             }));
         }
 
-        if let Ok(mut leaders) = self.election.observe().await {
+        if let Ok(mut leaders) = call!(self.election.observe()).await {
             let observed = Rc::clone(&observed);
             tasks.push(self.env.spawn(async move {
-                while let Some(leader) = leaders.next().await {
+                while let Some(leader) = call!(leaders.next()).await {
                     observed.leader.set(Some(leader.map(|leader| leader.token)));
                 }
                 observed.leader.set(None);
@@ -78,6 +78,7 @@ impl User {
         self.check_shard_workers().await?;
         self.check_shard_requests().await?;
         self.check_shards_even_out().await?;
+        self.check_siblings().await?;
         self.check_entity_request().await?;
         self.check_burst().await?;
         if let Some(hog) = hog {
@@ -124,11 +125,17 @@ impl User {
 
         let health = cluster.health().await?;
         let status = cluster.status().await?;
+
+        // Only a node that needs no network can have an answer without waiting.
+        let is_local = health.coordinator == Some(cluster.id());
+        let at_once = cluster.ping_coordinator(Duration::ZERO).await;
+        let keeps_limit = at_once == Err(LockError::Timeout) || (is_local && at_once.is_ok());
+
         let is_well = health.can_lock()
             && health.is_serving()
             && cluster.has_quorum()
             && health.coordinator == status.consensus.coordinator
-            && cluster.ping_coordinator(Duration::ZERO).await == Err(LockError::Timeout);
+            && keeps_limit;
         check!(RecoveredNodeIsHealthy, is_well, "the node reports {health:?}")?;
 
         let stats = cluster.stats().await?;
@@ -242,12 +249,14 @@ impl User {
             let Ok(sets) = self.cluster.list_shards().await else {
                 return false;
             };
-            [NAMED, super::counters::SHARDS].into_iter().all(|name| {
-                sets.get(name).is_some_and(|set| {
-                    let fewest = set.running.values().min().copied().unwrap_or(0);
-                    set.unowned == 0 && set.running.values().all(|&count| count <= fewest + 1)
+            [NAMED, super::counters::SHARDS, super::siblings::SHARDS]
+                .into_iter()
+                .all(|name| {
+                    sets.get(name).is_some_and(|set| {
+                        let fewest = set.running.values().min().copied().unwrap_or(0);
+                        set.unowned == 0 && set.running.values().all(|&count| count <= fewest + 1)
+                    })
                 })
-            })
         };
 
         let is_even = self.becomes_true(EVENS_OUT, is_even).await;

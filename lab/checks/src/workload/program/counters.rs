@@ -1,5 +1,6 @@
 //! Entities that count their requests, and save the count only at the end of an instance.
 
+use super::hogs::Overload;
 use super::ledger::Share;
 use super::messages::read_header;
 use super::{Program, User};
@@ -121,7 +122,7 @@ impl Program {
             if returns_early {
                 break;
             }
-            let Some((payload, reply)) = inbox.next().await else {
+            let Some((payload, reply)) = call!(inbox.next()).await else {
                 break;
             };
 
@@ -135,7 +136,7 @@ impl Program {
             }
 
             count += 1;
-            reply.send(payload);
+            call!(reply.send(payload));
         }
 
         step(&inbox).await;
@@ -153,14 +154,15 @@ impl User {
         let env = self.env.clone();
         let node = self.cluster.id();
 
-        let counters = self
-            .counters
-            .clone()
-            .ttl(self.draw_ttl())
-            .idle_after(self.random.scaled_millis(10, 10_000))
-            .finish_within(self.random.scaled_millis(300, 2_000))
-            .stuck_after(self.random.scaled_millis(1_000, 60_000))
-            .max_instances(self.random.choose(&[2, 1_000, 1_000]));
+        let counters = self.counters.clone();
+        let counters = call!(
+            counters
+                .ttl(self.draw_ttl())
+                .idle_after(self.random.scaled_millis(10, 10_000))
+                .finish_within(self.random.scaled_millis(300, 2_000))
+                .stuck_after(self.random.scaled_millis(1_000, 60_000))
+                .max_instances(self.random.choose(&[2, 1_000, 1_000]))
+        );
         let is_parallel = self.random.one_in(2);
 
         // `run_parallel` requires `Send`, although the simulation has only one thread.
@@ -170,9 +172,9 @@ impl User {
         let count = move |key, inbox| SendWrapper::new((*count)(key, inbox));
         async move {
             if is_parallel {
-                counters.run_parallel(|task| spawner.spawn(task), count).await
+                call!(counters.run_parallel(|task| spawner.spawn(task), count)).await
             } else {
-                counters.run(count).await
+                call!(counters.run(count)).await
             }
         }
     }
@@ -184,9 +186,7 @@ impl User {
 
         // The request is in doubt until it has a result, since this future may be dropped before then.
         update(|counter| counter.doubtful += 1);
-        let result = self
-            .counters
-            .request(key, &payload)
+        let result = call!(self.counters.request(key, &payload))
             .await
             .map_err(|error| error.cause);
         match &result {
@@ -208,6 +208,9 @@ impl User {
         let overloads = self.random.one_in(6);
         let most = if overloads { 200 } else { 24 };
         let keys = if overloads { 1 } else { 6 };
+        if overloads {
+            self.begin_overload(Overload::HotKey);
+        }
 
         let mut requests = Vec::new();
         for _ in 0..self.random.scale(1, most) {

@@ -171,7 +171,11 @@ pub(super) fn panic_quietly() -> ! {
 impl User {
     /// Checks that the cluster reports no more failed attempts than there have been.
     pub(super) async fn use_failure_list(&self) {
-        let list = self.cluster.list_failures().await;
+        let list = call!(self.cluster.list_failures()).await;
+        if let Some(failures) = list.shards.get(super::siblings::SHARDS) {
+            self.report(Err(format!("shards that never fail have {failures:?}")));
+        }
+
         let shards = list.shards.into_values().flat_map(|failures| failures.first);
         let shards = shards.map(|(name, failure)| (super::services::shard_key(&name), failure));
 

@@ -255,7 +255,7 @@ impl Instance {
     /// Waits for the next request, and keeps track of who leaves in the meantime.
     async fn next_request(&mut self, inbox: &mut Inbox<Bytes, Bytes>) -> Option<(Bytes, Reply<Bytes>)> {
         loop {
-            let left = async { Input::Left(self.subscribers.left().await) };
+            let left = async { Input::Left(call!(self.subscribers.left()).await) };
             let request = async { Input::Inbox(inbox.next().await) };
             let input = first_of(left, request).await;
 
@@ -278,7 +278,7 @@ impl Instance {
 
     fn add(&mut self, stream: StreamNumber, reply: Reply<Bytes>) {
         let first = self.new_value(Audience::Only(stream));
-        let id = self.subscribers.add(reply, &first);
+        let id = call!(self.subscribers.add(reply, &first));
         self.added.push(id);
         self.history().present.insert(id, stream);
     }
@@ -293,14 +293,14 @@ impl Instance {
         let recent = &self.added[self.added.len().saturating_sub(RECENT_SUBSCRIBERS)..];
         for _ in 0..=self.env.random() % 24 {
             if recent.is_empty() || !self.env.random().is_multiple_of(4) {
-                self.subscribers.send(&self.new_value(Audience::All));
+                call!(self.subscribers.send(&self.new_value(Audience::All)));
                 continue;
             }
 
             let id = recent[(self.env.random() % recent.len() as u64) as usize];
             let stream = self.history().present.get(&id).copied();
             let audience = stream.map_or(Audience::Nobody, Audience::Only);
-            self.subscribers.send_to(id, &self.new_value(audience));
+            call!(self.subscribers.send_to(id, &self.new_value(audience)));
         }
     }
 }
@@ -453,12 +453,12 @@ impl User {
             .clone()
             .ttl(self.draw_ttl())
             .idle_after(self.random.scaled_millis(10, 10_000));
+        let feeds = call!(feeds.alarm_concurrency(self.random.choose(&[1, 4, 32])));
 
         let program = Rc::clone(&self.program);
         let env = self.env.clone();
-        let alarms = feeds.alarms(&WAKE, move |query| {
-            Rc::clone(&program).read_alarms(env.clone(), query)
-        });
+        let read = move |query| Rc::clone(&program).read_alarms(env.clone(), query);
+        let alarms = call!(feeds.alarms(&WAKE, read));
 
         let program = Rc::clone(&self.program);
         let env = self.env.clone();
@@ -501,7 +501,7 @@ impl User {
     /// Subscribes to a key, and reads the stream in another task.
     async fn start_watching(&mut self, key: &str) {
         let stream = StreamNumber(self.program.feeds.next_number());
-        let Ok(values) = self.feeds.subscribe(key, &stream.to_request()).await else {
+        let Ok(values) = call!(self.feeds.subscribe(key, &stream.to_request())).await else {
             return;
         };
 
@@ -526,7 +526,7 @@ impl User {
             self.program.take_time(&self.env, 4, Duration::from_secs(3)).await;
 
             let end = loop {
-                match values.next().await {
+                match call!(values.next()).await {
                     Some(Ok(value)) => self.report(reader.on_value(Position::decode(value))),
                     end => break end.and_then(Result::err).map(|error| error.cause),
                 }

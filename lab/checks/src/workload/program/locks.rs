@@ -8,6 +8,7 @@ use quorate_core::{Duration, LockFilter, RunOutcome};
 use quorate_driver::internal::LeaseState;
 use quorate_driver::locks::RunPlan;
 use quorate_driver::{Lease, LockBuilder, LockGuard};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 impl User {
@@ -30,17 +31,20 @@ impl User {
         let units = self.random.between(1, 3) as u32;
         let (request, share) = match self.random.below(6) {
             0 => (self.cluster.lock_shared(key), Share::SHARED),
-            1 => (self.cluster.semaphore("pool", 3).units(units), Share(units, 3)),
+            1 => (
+                call!(self.cluster.semaphore("pool", 3).units(units)),
+                Share(units, 3),
+            ),
             _ => (self.cluster.lock(key), Share::EXCLUSIVE),
         };
 
         let request = match self.random.below(6) {
-            0 => request.priority(units as u8),
-            1 => request.metadata("text", self.draw_text()),
-            2 => request.wait(self.random.scaled_millis(1, 2_000)),
+            0 => call!(request.priority(units as u8)),
+            1 => call!(request.metadata("text", self.draw_text())),
+            2 => call!(request.wait(self.random.scaled_millis(1, 2_000))),
             _ => request,
         };
-        (request.ttl(self.draw_ttl()), share)
+        (call!(request.ttl(self.draw_ttl())), share)
     }
 
     /// Claims the lock of a guard. A thread sometimes keeps the claim, however the guard ends.
@@ -55,10 +59,10 @@ impl User {
         let time = self.random.scaled_millis(1, 2_000);
 
         let result = match self.random.below(16) {
-            0..7 => request.acquire().await,
-            7..9 => request.try_acquire().await,
+            0..7 => call!(request.acquire()).await,
+            7..9 => call!(request.try_acquire()).await,
             9..14 => {
-                let _ = request.run(|lease| self.work(lease, share, time)).await;
+                let _ = call!(request.run(|lease| self.work(lease, share, time))).await;
                 return;
             }
             _ => {
@@ -75,14 +79,19 @@ impl User {
         let mut keys: Vec<_> = (0..self.random.below(4)).map(|_| self.draw_key()).collect();
         keys.extend((1..self.random.scale(1, 40)).map(|number| format!("further {number}")));
         let wait = self.random.choose(&[Duration::ZERO, time, Duration::MAX]);
-        let request = self.cluster.lock_all(&keys).ttl(self.draw_ttl()).wait(wait);
-        let Ok(guards) = request.acquire().await else {
+        let request = call!(self.cluster.lock_all(&keys).ttl(self.draw_ttl()).wait(wait));
+        keys.sort();
+        keys.dedup();
+
+        if self.random.one_in(3) {
+            let _ = call!(request.run(|leases| self.work_under_all(&keys, leases, time))).await;
+            return;
+        }
+        let Ok(guards) = call!(request.acquire()).await else {
             return;
         };
 
         // The guards must cover each requested key exactly once, in sorted order.
-        keys.sort();
-        keys.dedup();
         let held = guards
             .iter()
             .filter(|guard| guard.is_held())
@@ -100,6 +109,26 @@ impl User {
         self.env.sleep(time).await;
     }
 
+    /// Works under the leases of all these keys. It has to be dropped as soon as one of them ends.
+    async fn work_under_all(&self, keys: &[String], leases: BTreeMap<String, Lease>, time: Duration) {
+        let check_leases = || {
+            let held = leases.values().filter(|lease| lease.is_held()).map(Lease::key);
+            self.report(check!(
+                AllLocksAreHeld,
+                held.eq(keys),
+                "{keys:?} are requested, and work goes on under {leases:?}"
+            ));
+        };
+
+        check_leases();
+        let _claims: Vec<_> = leases
+            .values()
+            .map(|lease| self.claim(lease, Share::EXCLUSIVE))
+            .collect();
+        self.env.sleep(time).await;
+        check_leases();
+    }
+
     fn work(&self, lease: Lease, share: Share, time: Duration) -> impl Future<Output = ()> + use<> {
         Rc::clone(&self.program.ledger).work(self.env.clone(), lease, share, time)
     }
@@ -111,18 +140,19 @@ impl User {
             let env = self.env.clone();
             let ttl = self.draw_ttl();
             let state = guard.state();
+            let lease: &Lease = &guard;
             let time = Duration::from_micros(self.random.scale(100, 1_500_000));
 
             // Call one method of the guard, and compare its result with the guard's state.
             let is_consistent = match self.random.below(16) {
                 0..5 => {
                     claim.on_set_ttl(ttl);
-                    env.timeout(time, guard.set_ttl(ttl)).await != Some(Ok(()))
+                    env.timeout(time, call!(guard.set_ttl(ttl))).await != Some(Ok(()))
                         || guard.ttl() == ttl
                         || !guard.is_held()
                 }
                 5 => {
-                    guard.stop_renewing();
+                    call!(guard.stop_renewing());
                     true
                 }
                 6 => {
@@ -130,9 +160,13 @@ impl User {
                     true
                 }
                 7..9 => env.timeout(time, guard.changed(state)).await != Some(state),
-                9 => env.timeout(time, guard.at_risk()).await <= Some(self.cluster.config().max_ttl),
-                10 => env.timeout(time, guard.ended()).await.is_none() || !guard.is_held(),
-                _ => env.timeout(time, guard.lost()).await.is_none() || !guard.is_held(),
+                9 => env.timeout(time, call!(lease.at_risk())).await <= Some(self.cluster.config().max_ttl),
+                10 => env.timeout(time, call!(lease.ended())).await.is_none() || !guard.is_held(),
+                11 => {
+                    env.timeout(time, call!(lease.finish_requested())).await.is_none()
+                        || guard.should_finish()
+                }
+                _ => env.timeout(time, call!(guard.lost())).await.is_none() || !guard.is_held(),
             };
 
             // Whatever the step was, the guard's accessors must agree with each other.
@@ -150,7 +184,7 @@ impl User {
         drop(claim);
         let lease = guard.uncounted_lease();
         if self.random.one_in(2) {
-            let _ = guard.release().await;
+            let _ = call!(guard.release()).await;
         } else {
             drop(guard);
         }
@@ -164,14 +198,18 @@ impl User {
     pub(super) async fn use_election(&mut self) {
         let value = self.draw_text();
         let time = self.random.scaled_millis(1, 2_000);
-        let election = self
-            .election
-            .clone()
-            .value(&value)
-            .ttl(self.draw_ttl())
-            .priority(self.random.below(2) as u8);
+        let priority = self.random.below(2) as u8;
+        let election = call!(
+            self.election
+                .clone()
+                .value(&value)
+                .ttl(self.draw_ttl())
+                .priority(priority)
+        );
 
-        if self.random.one_in(2) {
+        if self.random.one_in(8) {
+            let _ = call!(election.leader()).await;
+        } else if self.random.one_in(2) {
             // Without the timeout, the loop would run until the shutdown.
             let fails = self.random.one_in(4);
             let attempts = Attempts::new(self, |_| true);
@@ -185,9 +223,9 @@ impl User {
                 let work = first_of(requests, self.work(lease.clone(), Share::EXCLUSIVE, time));
                 attempts.start(lease, ending, work)
             };
-            let leading = election.lead(work);
+            let leading = call!(election.lead(work));
             self.env.timeout(time * 8, leading).await;
-        } else if let Ok(leadership) = election.clone().campaign().await {
+        } else if let Ok(leadership) = call!(election.clone().campaign()).await {
             let claim = self.claim(&leadership, Share::EXCLUSIVE);
             let token = election.lease().map(|lease| lease.token());
             let is_known = token == Some(leadership.token()) && leadership.value() == value;
@@ -199,7 +237,7 @@ impl User {
 
             first_of(self.serve_inbox(&leadership), self.env.sleep(time)).await;
             drop(claim);
-            let _ = leadership.step_down().await;
+            let _ = call!(leadership.step_down()).await;
         }
     }
 
@@ -216,15 +254,15 @@ impl User {
         let mut job = self.cluster.job(key).ttl(self.draw_ttl());
         if number == 0 {
             // The `forgotten` mark would hide a record that a new group has lost.
-            job = job.catch_up();
+            job = call!(job.catch_up());
         }
         if self.program.has_wrong_time {
             job = job.wait(Duration::from_secs(30));
         }
         let job = match self.random.below(6) {
-            0 => job.timeout(time / 2).priority(1),
-            1 => job.wait(time).metadata("text", self.draw_text()),
-            2 => job.max_delay(time),
+            0 => call!(job.timeout(time / 2).priority(1)),
+            1 => call!(job.wait(time).metadata("text", self.draw_text())),
+            2 => call!(job.max_delay(time)),
             _ => job,
         };
 
@@ -232,17 +270,17 @@ impl User {
         let ledger = &self.program.ledger;
         let is_skipped = match self.random.below(16) {
             0 => {
-                let _ = job.last_run().await;
+                let _ = call!(job.last_run()).await;
                 return;
             }
             1 => {
-                let _ = self.cluster.list_jobs().await;
+                let _ = call!(self.cluster.list_jobs()).await;
                 return;
             }
             // Never remove the first job's record, because the run checker says little about a job after a
             // removal.
             2 if number > 0 => {
-                let _ = job.remove_run().await;
+                let _ = call!(job.remove_run()).await;
                 return;
             }
             2..6 => {
@@ -251,11 +289,11 @@ impl User {
                     RunPlan::Ended(due),
                     RunPlan::UnlessWithin(period),
                 ]);
-                let result = job.begin_run(plan).await;
+                let result = call!(job.begin_run(plan)).await;
                 let is_skipped = matches!((&result, plan), (Ok(None), RunPlan::At(_)));
                 if let Ok(Some((guard, due))) = result {
                     if self.random.one_in(8) {
-                        let _ = guard.release().await;
+                        let _ = call!(guard.release()).await;
                         return;
                     }
 
@@ -267,8 +305,9 @@ impl User {
                         retry: self.random.one_in(2),
                     };
                     let outcome = if fails { failure } else { RunOutcome::Succeeded };
+                    call!(guard.set_run_error("x".repeat(self.random.scale(1, 2_000) as usize)));
                     drop(claim);
-                    let _ = guard.finish_run(outcome).await;
+                    let _ = call!(guard.finish_run(outcome)).await;
                 }
                 is_skipped
             }
@@ -278,7 +317,7 @@ impl User {
                     ledger.on_run(key, if fails { None } else { Some(due) });
                     if fails { Err(()) } else { Ok(()) }
                 };
-                job.once(due, work).await == Ok(None)
+                call!(job.once(due, work)).await == Ok(None)
             }
         };
 
@@ -299,26 +338,26 @@ impl User {
         let own = cluster.id();
         let soon = self.random.scaled_millis(1, 2_000);
         let mut pages = match self.random.below(8) {
-            0 => cluster.list_locks(all.metadata("text", "x*")),
-            1 => cluster.list_locks(all.owner(own)),
-            2 => cluster.list_locks(all).owner_name(&cluster.config().name),
-            3 => cluster.list_locks(all.contested()),
-            4 => cluster.list_locks(all.expires_within(soon)),
-            5 => cluster.list_locks(all.key("lock ?")),
-            _ => cluster.list_locks(all.held()),
+            0 => cluster.list_locks(call!(all.metadata("text", "x*"))),
+            1 => cluster.list_locks(call!(all.owner(own))),
+            2 => call!(cluster.list_locks(all).owner_name(&cluster.config().name)),
+            3 => cluster.list_locks(call!(all.contested())),
+            4 => cluster.list_locks(call!(all.expires_within(soon))),
+            5 => cluster.list_locks(call!(all.key("lock ?"))),
+            _ => cluster.list_locks(call!(all.held())),
         };
 
         let rows = if self.random.one_in(4) {
-            pages.next().await.and_then(Result::ok)
+            call!(pages.next()).await.and_then(Result::ok)
         } else {
-            pages.all().await.ok()
+            call!(pages.all()).await.ok()
         };
         let rows = rows.unwrap_or_default();
 
         // Revoke a random row if it is a holder.
         let index = self.random.below(rows.len() as u64) as usize;
         if let Some(token) = rows.get(index).and_then(|row| row.token) {
-            let _ = cluster.revoke(token).await;
+            let _ = call!(cluster.revoke(token)).await;
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Random messages and requests, and their handler.
 
 use super::User;
+use super::hogs::Overload;
 use super::ledger::Ledger;
 use crate::workload::report;
 use bytes::Bytes;
@@ -97,13 +98,13 @@ impl User {
 
     /// Serves the topic. During the chaos, some handlers fail, take long or hang.
     pub(super) async fn serve(mut self) {
-        let topic = self.topic().concurrency(self.random.choose(&[1, 4, 256]));
+        let topic = call!(self.topic().concurrency(self.random.choose(&[1, 4, 256])));
         self.keep_running(|user| {
             let program = Rc::clone(&user.program);
             let env = user.env.clone();
             let node = user.cluster.id();
 
-            topic.serve(move |payload: Bytes, _| {
+            let handler = move |payload: Bytes, _| {
                 let Header { number, lane } = read_header(&payload);
                 let has_chaos = env.true_time() < program.until;
                 report(&env, program.ledger.on_handled(number, lane, node));
@@ -118,7 +119,8 @@ impl User {
                         Ok(payload)
                     }
                 }
-            })
+            };
+            call!(topic.serve(handler))
         })
         .await;
     }
@@ -178,11 +180,15 @@ impl User {
     }
 
     pub(super) async fn use_messages(&mut self, lanes: Lanes) {
-        let topic = self.topic().timeout(self.random.scaled_millis(1, 5_000));
+        let topic = call!(self.topic().timeout(self.random.scaled_millis(1, 5_000)));
         match self.random.below(32) {
             0 => {
-                let count = self.random.scale(2, BURST);
-                self.request_at_once(&topic, count, 100_000).await;
+                // The second burst meets what the first has left behind.
+                for _ in 0..2 {
+                    self.begin_overload(Overload::Requests);
+                    let count = self.random.scale(2, BURST);
+                    self.request_at_once(&topic, count, 100_000).await;
+                }
             }
             1 => {
                 let topic = self.cluster.byte_topic("not served");
@@ -192,13 +198,13 @@ impl User {
             12..20 => self.send_to_all(topic, lanes.all).await,
             20..24 => {
                 let payload = self.draw_any_payload(None);
-                let result = self.election.request(&topic, &payload).await;
+                let result = call!(self.election.request(&topic, &payload)).await;
                 self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
             }
             _ => {
                 let payload = self.draw_any_payload(None);
                 let shard = self.draw_shard();
-                let result = self.named.request(shard, &topic, &payload).await;
+                let result = call!(self.named.request(shard, &topic, &payload)).await;
                 self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
             }
         }
@@ -248,9 +254,12 @@ impl User {
         } else {
             0
         };
+        if burst > self.cluster.config().tuning.window_messages as u64 {
+            self.begin_overload(Overload::Casts);
+        }
         for _ in 0..burst {
             let payload = self.draw_payload(Some(lane), 2_000);
-            if let Err(error) = topic.cast(to, &payload).await {
+            if let Err(error) = call!(topic.cast(to, &payload)).await {
                 self.on_result(&payload, Some(to), Err(error));
                 break;
             }
@@ -258,9 +267,9 @@ impl User {
 
         let payload = self.draw_any_payload(Some(lane));
         let result = if self.random.one_in(2) {
-            topic.send(to, &payload).await.map(|()| None)
+            call!(topic.send(to, &payload)).await.map(|()| None)
         } else {
-            topic.request(to, &payload).await.map(Some)
+            call!(topic.request(to, &payload)).await.map(Some)
         };
         self.on_result(&payload, Some(to), result);
     }
@@ -268,7 +277,11 @@ impl User {
     async fn send_to_all(&mut self, topic: Topic<Bytes, Bytes>, lane: u64) {
         let payload = self.draw_any_payload(Some(lane));
         let with_self = self.random.one_in(2);
-        let topic = if with_self { topic } else { topic.without_self() };
+        let topic = if with_self {
+            topic
+        } else {
+            call!(topic.without_self())
+        };
 
         let mut receivers = Vec::new();
         let mut on_answer = |user: &Self, from, result| {
@@ -277,27 +290,30 @@ impl User {
         };
         let result = match self.random.below(4) {
             0 => {
-                let result = topic.cast_all(&payload).await;
+                let result = call!(topic.cast_all(&payload)).await;
                 self.on_result(&payload, None, result.map(|()| None));
                 return;
             }
-            1 => topic.broadcast(&payload).await.map(|answers| {
+            1 => call!(topic.broadcast(&payload)).await.map(|answers| {
                 for answer in answers {
                     on_answer(self, answer.from, answer.result.map(|()| None));
                 }
             }),
-            2 => topic.request_all(&payload).await.map(|answers| {
+            2 => call!(topic.request_all(&payload)).await.map(|answers| {
                 for answer in answers {
                     on_answer(self, answer.from, answer.result.map(Some));
                 }
             }),
-            _ => match topic.request_each(&payload).await {
+            _ => match call!(topic.request_each(&payload)).await {
                 Ok(mut answers) => {
-                    while let Some(answer) = answers.next().await {
+                    while let Some(answer) = call!(answers.next()).await {
                         on_answer(self, answer.from, answer.result.map(Some));
                     }
                     // The stream also ends when the node stops.
-                    self.cluster.stats().await.map(drop).map_err(MessageError::from)
+                    call!(self.cluster.stats())
+                        .await
+                        .map(drop)
+                        .map_err(MessageError::from)
                 }
                 Err(error) => Err(error),
             },

@@ -25,6 +25,8 @@ pub(super) struct Plan {
     pub(super) named: usize,
     /// The number of shards for entities.
     pub(super) numbered: usize,
+    /// The number of shards in the set that never fails.
+    pub(super) parts: usize,
     pub(super) period: Duration,
     /// The number of jobs without a schedule.
     pub(super) jobs: u64,
@@ -46,6 +48,7 @@ impl Plan {
             jobs: random.scale(2, 64),
             job_key_bytes: random.choose(&[8, 64, MAX_KEY_BYTES]),
             has_broken_shards: random.one_in(4),
+            parts: random.between(1, 3) as usize,
         }
     }
 
@@ -84,7 +87,7 @@ impl User {
         // A loop may only return by itself once the node is leaving.
         let is_leaving = self
             .env
-            .timeout(Duration::ZERO, self.cluster.leaving())
+            .timeout(Duration::ZERO, call!(self.cluster.leaving()))
             .await
             .is_some();
         self.report(check!(
@@ -135,13 +138,16 @@ impl User {
         let start = |user: &mut Self| {
             let ttl = user.draw_ttl();
             let finish_within = Duration::from_millis(user.random.choose(&[0, 100, 1_000]));
-            let named = user.named.clone().ttl(ttl).finish_within(finish_within);
+            let named = call!(user.named.clone().ttl(ttl).finish_within(finish_within));
 
             let names = user.program.plan.names();
             let lasting: Vec<_> = names.filter(|_| !user.random.one_in(4)).collect();
             let work = user.shard_work(&lasting);
             let change_names = user.change_names(named.clone(), lasting);
-            let loops = first_of(named.run(work), first_of(user.run_entities(), user.run_feeds()));
+            let loops = first_of(
+                call!(named.run(work)),
+                first_of(user.run_entities(), user.run_feeds()),
+            );
             first_of(loops, change_names)
         };
         self.keep_running(start).await;
@@ -163,7 +169,7 @@ impl User {
 
         async move {
             env.sleep(before).await;
-            shards.set_names(some)?;
+            call!(shards.set_names(some))?;
             env.sleep(pause).await;
             shards.set_names(all)?;
             std::future::pending().await
@@ -179,8 +185,8 @@ impl User {
             let period = program.plan.period;
             let mut events = user.cluster.events();
 
-            let job = user.cluster.job(SCHEDULED).ttl(ttl).every(period);
-            let running = job.backoff(period / 8, period).run(move |due, lease| {
+            let job = call!(user.cluster.job(SCHEDULED).ttl(ttl).every(period));
+            let work = move |due, lease| {
                 let program = Rc::clone(&program);
                 let env = env.clone();
                 async move {
@@ -201,10 +207,11 @@ impl User {
                     program.ledger.on_run(SCHEDULED, Some(due));
                     Ok(())
                 }
-            });
+            };
+            let running = call!(job.backoff(period / 8, period).run(work));
 
             let count_reports = async move {
-                while let Some(event) = events.next().await {
+                while let Some(event) = call!(events.next()).await {
                     if let ClusterEvent::RunFailed { key, .. } | ClusterEvent::RunsMissed { key, .. } = event
                         && key == SCHEDULED
                     {

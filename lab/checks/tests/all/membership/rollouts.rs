@@ -1,7 +1,7 @@
 //! Each setting either changes in a rolling update, or the guide says that all replicas have to stop for it.
 
 use crate::{ms, named, secs};
-use quorate_checks::{Grant, Stage};
+use quorate_checks::{Grant, Stage, settings};
 use quorate_core::{LockRequest, Locks, Role, Target};
 use quorate_sim::{Config, NodeIndex, WITNESS, config};
 use std::collections::BTreeSet;
@@ -102,12 +102,7 @@ fn locks_and_messages_go_on_when_rollout_changes_setting() {
 
 #[test]
 fn each_setting_is_rolled_out_or_listed_in_guide() {
-    let text = format!("{:#?}", Config::default());
-    let fields = text
-        .lines()
-        .filter_map(|line| Some(line.trim().split_once(": ")?.0));
-    let not_settings = ["tuning", "has_insecure_variable", "lacks_alone_variable"];
-    let fields: BTreeSet<_> = fields.filter(|name| !not_settings.contains(name)).collect();
+    let fields: BTreeSet<_> = settings::names().collect();
     let listed = WITH_WITNESS.iter().map(|(name, _)| name).chain(STOP_ALL);
     let known = ALWAYS
         .iter()
