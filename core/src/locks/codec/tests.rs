@@ -81,7 +81,7 @@ fn change(g: &mut Gen) -> Change {
 
     match u8::arbitrary(g) % 16 {
         15 => Change::LiftTokens {
-            floor: 96 + few(g, 12),
+            floor: (96 + few(g, 12)).min(crate::raft::MAX_TOKEN_BASE),
         },
         14 => Change::HandedOver,
         13 => Change::Record {

@@ -154,7 +154,7 @@ impl Arbitrary for History {
 
 #[test]
 fn generator_varies_each_field() {
-    crate::generators::assert_each_field_varies(History::arbitrary, &[]);
+    crate::generators::assert_each_field_varies(|g| History::arbitrary(g).0.pop(), &[]);
 }
 
 quickcheck! {
