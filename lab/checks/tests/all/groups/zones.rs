@@ -6,7 +6,7 @@ use crate::fixtures::replicas::settings;
 use crate::secs;
 use quorate_checks::Stage;
 use quorate_core::internal::ZoneRisk;
-use quorate_core::{Locks, Role};
+use quorate_core::{LockRequest, Locks, Role};
 use quorate_sim::{Config, Duration, FaultKind, FrameType, HostSet, NodeIndex, WitnessFault, zone_name};
 
 /// A number for each of three zones.
@@ -187,14 +187,16 @@ fn seat_is_replaced_within_its_zone_however_it_ends() {
     #[derive(Clone, Copy, Debug)]
     enum Ending {
         Leave,
+        /// The process stays, and answers, until its lease has ended.
+        LeaveWithLock,
         Crash,
         Pause,
     }
 
-    for ending in [Ending::Leave, Ending::Crash, Ending::Pause] {
+    for ending in [Ending::Leave, Ending::LeaveWithLock, Ending::Crash, Ending::Pause] {
         // One of the three voters is the coordinator.
-        for zone in 0..3 {
-            let mut cluster = Zoned::start(1, [1, 1, 1], settings().max_voters(3));
+        for (seed, zone) in (0..6).zip((0..3).cycle()) {
+            let mut cluster = Zoned::start(seed, [1, 1, 1], settings().max_voters(3));
             for spare_zone in [(zone + 1) % 3, zone] {
                 cluster.join(spare_zone);
                 cluster.sim.run_for(secs(2));
@@ -204,7 +206,15 @@ fn seat_is_replaced_within_its_zone_however_it_ends() {
             let old = cluster.voters_in(zone)[0];
             let wrong = cluster.members_in((zone + 1) % 3)[1];
             match ending {
-                Ending::Leave => drop(cluster.sim.with(old, |cx| cx.leave())),
+                Ending::Leave => cluster.sim.with(old, |cx| cx.leave()),
+                Ending::LeaveWithLock => {
+                    let id = cluster
+                        .sim
+                        .request_lock(old, LockRequest::new("held").ttl(secs(3)))
+                        .unwrap();
+                    cluster.sim.await_grant(old, id, secs(1)).unwrap();
+                    cluster.sim.with(old, |cx| cx.leave());
+                }
                 Ending::Crash => cluster.sim.crash(old),
                 Ending::Pause => cluster.sim.pause(old),
             }

@@ -49,11 +49,8 @@ fn hold_for(lock: LockBuilder, time: Duration) -> Task<Result<(), LockError>> {
 
 /// Returns how often two tasks on a node get a lock of their own in 200 ms. Each has to wait for the other.
 async fn bystander_rate(node: &Cluster) -> usize {
-    // The order of the tasks and the driver changes the time of each grant, so take the mean of a few periods.
-    const PERIODS: usize = 4;
-
     let env = Env::current();
-    let end = env.now() + ms(200) * PERIODS as u32;
+    let end = env.now() + ms(200);
     let take_turns = |_| {
         let lock = node.lock("bystander");
         env.spawn(async move {
@@ -64,8 +61,7 @@ async fn bystander_rate(node: &Cluster) -> usize {
             grants
         })
     };
-    let grants = join((0..2).map(take_turns).collect()).await;
-    grants.into_iter().sum::<usize>() / PERIODS
+    join((0..2).map(take_turns).collect()).await.into_iter().sum()
 }
 
 #[test]
@@ -173,8 +169,10 @@ fn waiters_of_200_hogs_do_not_slow_a_bystander() {
     run_large(async {
         let replicas = Replicas::start(3, settings()).await;
         let node = &replicas[1];
-        let usual_rate = bystander_rate(node).await;
-        assert!(usual_rate >= 100, "{usual_rate}");
+
+        // All links have the same delay, so the seed decides which follower's datagrams win each tie.
+        let usual_rates = [bystander_rate(node).await, bystander_rate(&replicas[2]).await];
+        assert!(usual_rates.iter().all(|&rate| rate >= 100), "{usual_rates:?}");
 
         let held = hold(&replicas[0], "hot", HOGS).await;
         let start = |number| pass_through(node, &format!("hot/{}", number % HOGS));
@@ -183,7 +181,7 @@ fn waiters_of_200_hogs_do_not_slow_a_bystander() {
         assert_eq!(waiters(node, "hot/*").await.len(), HOGS * 16);
         assert_eq!(node.health().await.unwrap().own_waiting, hogs.len());
 
-        for replica in [1, 2] {
+        for (replica, usual_rate) in (1..).zip(usual_rates) {
             let rate = bystander_rate(&replicas[replica]).await;
             assert!(rate >= usual_rate * 9 / 10, "{rate} instead of {usual_rate}");
         }
