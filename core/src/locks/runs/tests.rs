@@ -154,7 +154,9 @@ impl Arbitrary for History {
 
 #[test]
 fn generator_varies_each_field() {
-    crate::generators::assert_each_field_varies(|g| History::arbitrary(g).0.pop(), &[]);
+    // These change only if an update returns to an earlier run, and each update here is for a later one.
+    let constant = ["MissedRun.is_made_up", "RunRecord.revision"];
+    crate::generators::assert_each_field_varies(|g| History::arbitrary(g).0.pop(), &constant);
 }
 
 quickcheck! {
