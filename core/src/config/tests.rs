@@ -1,7 +1,7 @@
 use super::*;
 use alloc::format;
 use alloc::string::ToString;
-use quickcheck::quickcheck;
+use quickcheck::{Arbitrary, Gen, quickcheck};
 
 fn valid() -> Config {
     Config::default()
@@ -233,6 +233,89 @@ fn key_file_errors_contain_line_number() {
     );
 }
 
+/// Returns a time of any order of magnitude.
+fn any_time(g: &mut Gen) -> Duration {
+    Duration::new(
+        u64::arbitrary(g) >> (u8::arbitrary(g) % 64),
+        u32::arbitrary(g) % 1_000_000_000,
+    )
+}
+
+impl Arbitrary for Config {
+    fn arbitrary(g: &mut Gen) -> Self {
+        let locks = [
+            Locks::default(),
+            Locks::alone(),
+            Locks::best_effort(),
+            Locks::cluster_size(u8::arbitrary(g)),
+            Locks::voters(Vec::<String>::arbitrary(g)),
+            Locks::witness(String::arbitrary(g)),
+        ];
+        let keys = KeyRing::new(SecretKey::from_bytes([u8::arbitrary(g); 32]));
+        let tuning = Tuning {
+            heartbeat_interval: any_time(g),
+            suspect_timeout: any_time(g),
+            heartbeat_timeout: any_time(g),
+            refresh_interval: bool::arbitrary(g).then(|| any_time(g)),
+            consensus_heartbeat: any_time(g),
+            election_timeout: any_time(g),
+            leave_wait: any_time(g),
+            message_queue_size: Arbitrary::arbitrary(g),
+            window_bytes: Arbitrary::arbitrary(g),
+            max_members: Arbitrary::arbitrary(g),
+            probe_timeout: any_time(g),
+            gossip_interval: any_time(g),
+            gossip_fanout: Arbitrary::arbitrary(g),
+            heal_interval: any_time(g),
+            tombstone_timeout: any_time(g),
+            leave_timeout: any_time(g),
+            bootstrap_delay: any_time(g),
+            bootstrap_wait: any_time(g),
+            window_messages: Arbitrary::arbitrary(g),
+            max_sessions: Arbitrary::arbitrary(g),
+            max_half_open: Arbitrary::arbitrary(g),
+            max_dials: Arbitrary::arbitrary(g),
+            dials_per_second: Arbitrary::arbitrary(g),
+            challenges_per_second: Arbitrary::arbitrary(g),
+            max_candidates: Arbitrary::arbitrary(g),
+            max_tombstones: Arbitrary::arbitrary(g),
+            outbox_bytes: Arbitrary::arbitrary(g),
+            log_entries: Arbitrary::arbitrary(g),
+        };
+
+        Self {
+            seeds: Arbitrary::arbitrary(g),
+            locks: g.choose(&locks).unwrap().clone(),
+            security: g
+                .choose(&[Security::Unset, Security::Insecure, Security::Keys(keys)])
+                .unwrap()
+                .clone(),
+            has_insecure_variable: bool::arbitrary(g),
+            lacks_alone_variable: bool::arbitrary(g),
+            tuning,
+            bind: Arbitrary::arbitrary(g),
+            advertise: Arbitrary::arbitrary(g),
+            cluster_name: Arbitrary::arbitrary(g),
+            name: Arbitrary::arbitrary(g),
+            zone: Arbitrary::arbitrary(g),
+            metadata: Arbitrary::arbitrary(g),
+            role: *g.choose(&[Role::Eligible, Role::Observer]).unwrap(),
+            own_thread: Arbitrary::arbitrary(g),
+            segmentation_offload: Arbitrary::arbitrary(g),
+            max_voters: Arbitrary::arbitrary(g),
+            max_ttl: any_time(g),
+            drift_permille: Arbitrary::arbitrary(g),
+            lock_ttl: bool::arbitrary(g).then(|| any_time(g)),
+            waiter_ttl: any_time(g),
+            max_waiters: Arbitrary::arbitrary(g),
+            max_locks: Arbitrary::arbitrary(g),
+            max_lock_bytes: Arbitrary::arbitrary(g),
+            message_timeout: any_time(g),
+            max_message_size: Arbitrary::arbitrary(g),
+        }
+    }
+}
+
 quickcheck! {
     fn any_hex_key_round_trips(bytes: Vec<u8>) -> bool {
         let mut key = [0; 32];
@@ -249,13 +332,7 @@ quickcheck! {
         }
     }
 
-    fn validate_never_panics(a: u64, b: u8, c: usize, d: u16) -> bool {
-        let config = Config::default().seed("a").tune(|tuning| tuning
-            .heartbeat_interval(Duration::from_nanos(a)))
-            .locks(Locks::cluster_size(b))
-            .max_voters(b)
-            .max_message_size(c)
-            .drift_permille(d);
+    fn validate_never_panics(config: Config) -> bool {
         let _ = config.validate();
         true
     }
