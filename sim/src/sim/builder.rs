@@ -302,11 +302,11 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
 /// Returns a host's node name. With small limits, it is padded to the maximum length.
 fn name(schedule: &Schedule, host: usize) -> String {
     let digits = if schedule.small {
-        MAX_NAME - "host ".len()
+        MAX_NAME - "host-".len()
     } else {
         1
     };
-    format!("host {host:0>digits$}")
+    format!("host-{host:0>digits$}")
 }
 
 /// Sets limits that a few messages or a few peers reach. The number of tombstones is not reduced: without its

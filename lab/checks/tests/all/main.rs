@@ -20,13 +20,13 @@ use quorate_core::Locks;
 use quorate_sim::{Config, Duration, config};
 
 /// The names that the simulator gives to its first three hosts.
-const VOTERS: [&str; 3] = ["host 0", "host 1", "host 2"];
+const VOTERS: [&str; 3] = ["host-0", "host-1", "host-2"];
 
 /// Returns the config of a replica in a cluster with [`VOTERS`]. Replicas from number 3 on do not vote.
 fn named(number: usize) -> Config {
     config()
         .locks(Locks::voters(VOTERS))
-        .name(format!("host {number}"))
+        .name(format!("host-{number}"))
 }
 
 const fn ms(millis: u64) -> Duration {
