@@ -62,7 +62,8 @@ tuning! {
         heartbeat_timeout: Duration = ms(3000),
         /// How often seed names are resolved again, 1 s to 1 day. A node without members starts at 1 s and
         /// backs off exponentially to this value. A fixed voter resolves them every second while they keep
-        /// it from forming a cluster, and until ten answers have confirmed that an address is gone. `None` disables all other refreshing. Default 30 s.
+        /// it from forming a cluster, and until ten answers have confirmed that an address is gone.
+        /// `None` disables all other refreshing. Default 30 s.
         refresh_interval: Option<Duration> = Some(secs(30)),
         /// Interval between heartbeats from a coordinator to its followers, and from a bootstrap candidate to
         /// its voters. 5 ms to 10 s. Default 75 ms.

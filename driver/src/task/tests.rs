@@ -83,7 +83,10 @@ impl fmt::Debug for FakeClock {
 
 impl crate::runtime::SteadyClock for FakeClock {
     fn now(&self) -> Instant {
-        let world = self.0.upgrade().expect("the test still owns the world");
+        // The last handle reads the clock when it is dropped, which may be after the driver.
+        let Some(world) = self.0.upgrade() else {
+            return Instant::ZERO;
+        };
         let mut world = world.lock().unwrap();
         world.read_at = Some(world.now);
         world.now

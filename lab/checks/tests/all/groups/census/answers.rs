@@ -172,7 +172,7 @@ fn seeds_that_list_two_of_four_voters_start_no_second_group() {
 }
 
 /// A surplus voter joins, and the network splits for ten minutes. DNS knows all voters, but each answer is a
-/// sample, and it fails or is stale for a while. The voters that are cut off may restart.
+/// sample, and now and then it fails or omits even more. The voters that are cut off may restart.
 #[test]
 fn unreliable_answers_and_a_long_partition_give_no_second_holder() {
     const FAULTS: [DnsFault; 4] = [
