@@ -171,7 +171,11 @@ impl Discovery {
 
             // A request that the adapter has not taken yet keeps its place in the queue.
             let is_queued = self.requests.iter().any(|request| request.id.seed == index);
-            if source.pending.is_some() || is_queued {
+
+            // A slow resolver must not stretch the answers that a new group waits for, so those lookups overlap
+            // while the name works.
+            let may_overlap = self.need == Need::Urgent && source.has_resolved() && source.failure.is_none();
+            if is_queued || (source.pending.is_some() && !may_overlap) {
                 continue;
             }
 
@@ -180,7 +184,7 @@ impl Discovery {
                 seed: index,
             };
             self.next_resolve += 1;
-            source.pending = Some(Lookup {
+            source.pending.get_or_insert(Lookup {
                 id,
                 deadline: now + SLOW_LOOKUP,
             });

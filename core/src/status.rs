@@ -562,14 +562,16 @@ pub enum ConsensusProblem {
     /// This node refuses to form a cluster because of [`BootstrapRefusal::SilentSeeds`].
     #[error(
         "refusing to form a cluster: {seen} of cluster_size {allowed} eligible nodes are present, and more may \
-         be running at seed addresses that are silent ({}); restore the network to them, or stop them and \
+         be running at seeds that are silent ({}); restore the network to them, or stop them and \
          remove them from the seeds or from DNS",
-        list_addrs(addrs)
+        list_seeds(addrs, hosts)
     )]
     #[non_exhaustive]
     SilentSeeds {
         /// The addresses that the seeds list, but at which no member answers.
         addrs: Vec<SocketAddr>,
+        /// The seeds that name one host each, but have never resolved.
+        hosts: Vec<String>,
         /// Number of voters present, including this node.
         seen: usize,
         /// The `cluster_size`.
@@ -711,13 +713,15 @@ impl ConsensusProblem {
     }
 }
 
-/// Formats as many addresses as a line has room for.
-fn list_addrs(addrs: &[SocketAddr]) -> String {
+/// Formats as many addresses and names as a line has room for.
+fn list_seeds(addrs: &[SocketAddr], hosts: &[String]) -> String {
     const SHOWN: usize = 8;
 
-    let mut words: Vec<String> = addrs.iter().take(SHOWN).map(ToString::to_string).collect();
-    if addrs.len() > SHOWN {
-        words.push(alloc::format!("and {} more", addrs.len() - SHOWN));
+    let all = addrs.iter().map(ToString::to_string).chain(hosts.iter().cloned());
+    let mut words: Vec<String> = all.take(SHOWN).collect();
+    let count = addrs.len() + hosts.len();
+    if count > SHOWN {
+        words.push(alloc::format!("and {} more", count - SHOWN));
     }
     words.join(", ")
 }

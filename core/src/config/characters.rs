@@ -82,14 +82,17 @@ fn has_variable(name: &str) -> bool {
 
 /// Returns whether the text after a `%` makes it a variable, rather than percent-encoding or a percentage.
 fn is_percent_variable(rest: &str) -> bool {
-    let is_escape = rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    if is_escape || !rest.starts_with(|ch: char| ch.is_ascii_alphabetic()) {
+    let is_escape = |text: &str| text.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !rest.starts_with(|ch: char| ch.is_ascii_alphabetic()) {
         return false;
     }
 
+    // `%DEPLOY%` begins like an escape, but its second `%` begins none.
     let after_word = rest.trim_start_matches(|ch: char| ch.is_ascii_alphanumeric() || ch == '_');
-    let is_one_letter = rest.len() - after_word.len() == 1;
-    is_one_letter || after_word.starts_with('%')
+    match after_word.strip_prefix('%') {
+        Some(after_name) => !is_escape(rest) || !is_escape(after_name),
+        None => rest.len() - after_word.len() == 1,
+    }
 }
 
 fn name_of(ch: char) -> String {

@@ -463,6 +463,8 @@ fn witness_url_is_refused_when_it_has_white_space() {
         ("file: /a", "a space at position 6"),
         ("file:/a\tb", "a tab at position 8"),
         ("file:/a b  ", "a space at its end"),
+        ("file:/a # the witness", "a # that starts a comment in its path"),
+        ("file:/${APP}/a", "an unexpanded variable in its path"),
     ] {
         let error = valid().locks(Locks::witness(url)).validate().unwrap_err();
         assert_eq!(error.faults.len(), 1, "{error}");
@@ -503,6 +505,7 @@ fn names_are_refused_with_what_an_env_file_leaves_behind() {
         "$(POD_NAME)",
         "{{.Node.Hostname}}",
         "%COMPUTERNAME%",
+        "%DEPLOY_ENV%",
         "shop-%i",
         "%H.example",
     ] {
@@ -545,10 +548,10 @@ fn ordinary_and_percent_encoded_names_are_valid() {
         }
     }
 
-    // A password or a path may contain anything.
+    // A password may contain anything.
     for url in [
         "postgres://me:$ecret'@db/a?row=b&password=${x}'",
-        "file:/srv/$app/a #1?row='",
+        "file:/srv/o'brien/a b#1?row=",
     ] {
         assert_eq!(valid().locks(Locks::witness(url)).validate(), Ok(()));
     }

@@ -20,7 +20,8 @@ pub(crate) const VARIABLE_NAME: &str = "variable name";
 const CHANGING_CLUSTER_NAME: &str =
     ". If replicas are running with this name, changing it takes a full shutdown";
 const CHANGING_RECORD: &str = "If replicas are running with this URL, correcting it takes a full shutdown, and a \
-    new record has no job records. To keep an old Postgres row, percent-encode its name, such as %22 for a quote";
+    new record has no job records. To keep an old file, rename it. To keep an old Postgres row, percent-encode its \
+    name, such as %22 for a quote";
 
 /// One invalid value in a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,7 +134,8 @@ impl Faults {
 /// no value, because the URL may contain a password.
 fn find_stray_text(url: &WitnessUrl) -> Option<String> {
     let in_parameter = |(name, value)| Some(format!("{} in its {name}", find_leftover(value)?));
-    find_stray_character(url).or_else(|| url.record_parameters().find_map(in_parameter))
+    let path = url.expose().strip_prefix("file:").map(|path| ("path", path));
+    find_stray_character(url).or_else(|| url.record_parameters().chain(path).find_map(in_parameter))
 }
 
 impl Config {

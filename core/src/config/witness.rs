@@ -17,8 +17,8 @@ use zeroize::Zeroizing;
 /// compares the [`name`](Self::name) with that of other nodes.
 ///
 /// [`Config::validate`](super::Config::validate) refuses white space, except for spaces inside a file's path.
-/// A Postgres `row` or `schema` also follows [the rules for names](super::Config::name). These apply to the URL as
-/// it is written, so percent-encoding can express any name: a space is `%20`, and a quote `%22`.
+/// A file's path and a Postgres `row` or `schema` also follow [the rules for names](super::Config::name). These apply to
+/// the URL as it is written, so percent-encoding can express any row: a space is `%20`, and a quote `%22`.
 ///
 /// # Connections
 /// The built-in witnesses run on their own thread, so they work with any runtime.

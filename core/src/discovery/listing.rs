@@ -24,9 +24,9 @@ pub(crate) struct Listing {
     /// The listed addresses that lead to no member, in ascending order. Each may belong to a partitioned
     /// voter.
     pub(crate) silent: Vec<SocketAddr>,
-    /// Number of names that stand for one host each, but have never resolved. They count as silent too.
-    pub(crate) unresolved_hosts: usize,
-    /// The voters that have failed at an address which the seeds may still list.
+    /// The names that stand for one host each, but have never resolved. They count as silent too.
+    pub(crate) unresolved_hosts: Vec<String>,
+    /// The voters that have failed at an address which the seeds list, or which the next answers may list.
     pub(crate) failed_voters: Vec<NodeId>,
 }
 
@@ -134,17 +134,26 @@ impl Discovery {
         let FailedVoters(failed) = &self.failed_voters;
         let failed_voters = failed
             .iter()
-            .filter(|voter| answers != Answers::Complete || listed.contains(&voter.addr))
+            .filter(|voter| answers == Answers::Awaited || listed.contains(&voter.addr))
             .map(|voter| voter.id)
             .collect();
 
-        let unresolved = self.sources.iter().filter(|source| !source.has_resolved());
+        let mut unresolved_hosts = Vec::new();
+        for source in &self.sources {
+            if let Seed::Name { host, .. } = &source.seed
+                && names_hosts
+                && !source.has_resolved()
+            {
+                unresolved_hosts.push(host.clone());
+            }
+        }
+
         Listing {
             answers,
             is_listed,
             members,
             silent,
-            unresolved_hosts: if names_hosts { unresolved.count() } else { 0 },
+            unresolved_hosts,
             failed_voters,
         }
     }

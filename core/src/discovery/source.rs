@@ -32,7 +32,7 @@ pub(super) struct Source {
     pub(super) answered: Option<ResolveId>,
     /// Number of answers since this node last had a leader.
     pub(super) recent_answers: u8,
-    /// The newest lookup, until it is answered or reported as slow.
+    /// The lookup that is being timed, until it is answered or reported as slow.
     pub(super) pending: Option<Lookup>,
     /// Why the most recent lookup failed, if it did.
     pub(super) failure: Option<String>,

@@ -405,3 +405,24 @@ fn urgent_seeds_are_resolved_and_dialled_every_second() {
     rig.with(at(100_000), |d, cx| d.handle_timeout(cx, false, |_, _| false));
     assert!(rig.discovery.poll_resolve().is_none());
 }
+
+#[test]
+fn urgent_lookups_overlap_when_the_resolver_is_slow() {
+    const LOOKUP_MS: u64 = 5_000;
+
+    let config = Config::default().seed("db.local");
+    let mut rig = Rig::new(config.locks(crate::config::Locks::cluster_size(3)));
+    let mut in_flight = VecDeque::new();
+    let mut now = 0;
+    while rig.discovery.listing(None, |_, _| None).answers != Answers::Complete {
+        rig.discovery.set_need(at(now), Need::Urgent);
+        rig.with(at(now), |d, cx| d.handle_timeout(cx, false, |_, _| false));
+        in_flight.extend(rig.discovery.poll_resolve().map(|request| (now, request.id)));
+
+        if let Some((_, id)) = in_flight.pop_front_if(|(sent, _)| *sent + LOOKUP_MS <= now) {
+            rig.with(at(now), |d, cx| d.resolved(cx, id, Ok(&[addr(1)])));
+        }
+        now += 100;
+        assert!(now <= 2 * LOOKUP_MS + 10_000, "the lookups did not overlap");
+    }
+}

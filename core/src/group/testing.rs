@@ -160,7 +160,7 @@ impl Tested {
             is_listed: true,
             members: (1..=15).map(node).collect(),
             silent: Vec::new(),
-            unresolved_hosts: 0,
+            unresolved_hosts: Vec::new(),
             failed_voters: Vec::new(),
         });
         Self { config, state }

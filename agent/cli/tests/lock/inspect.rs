@@ -262,7 +262,7 @@ fn check_reports_each_severity() {
         &first,
         (
             2,
-            "CRITICAL: refusing to form a cluster: the seeds don't list this node",
+            "CRITICAL: refusing to form a cluster: the seeds don't list all eligible nodes",
         ),
     );
 

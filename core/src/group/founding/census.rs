@@ -49,7 +49,7 @@ pub(in crate::group) fn take(view: &View<'_>) -> Census {
 
     // Seeds that miss a voter which this node sees may miss others too. But a node need not list itself, if it
     // lists all the others.
-    let silent = listing.silent.len() + listing.unresolved_hosts;
+    let silent = listing.silent.len() + listing.unresolved_hosts.len();
     let lists_members = view.peers.voters().is_subset(&listing.members);
     let lists_all = lists_members && (listing.is_listed || seen + silent == needed);
 

@@ -300,11 +300,10 @@ fn problem_without_group(
 /// Returns the problem for a refusal, with the seeds that cause it.
 fn explain_refusal(view: &View<'_>, refusal: BootstrapRefusal) -> ConsensusProblem {
     match (refusal, &view.cluster.listing) {
-        (BootstrapRefusal::SilentSeeds { seen, allowed, .. }, Some(listing))
-            if !listing.silent.is_empty() =>
-        {
+        (BootstrapRefusal::SilentSeeds { seen, allowed, .. }, Some(listing)) => {
             ConsensusProblem::SilentSeeds {
                 addrs: listing.silent.clone(),
+                hosts: listing.unresolved_hosts.clone(),
                 seen,
                 allowed,
             }

@@ -122,6 +122,9 @@ fn name_of_a_host_that_does_not_resolve_counts_as_one_voter() {
         let nodes = [(); 2].map(|()| sim.start(with_seeds(seeds)));
         sim.run_for(START);
         assert_eq!(bootstraps(&sim, &nodes) > 0, starts, "{seeds:?}");
+
+        let problem = problem(&sim, nodes[0]).map(|problem| problem.to_string());
+        assert!(starts || problem.is_some_and(|text| text.contains("(c, d)")));
     }
 }
 

@@ -4,11 +4,15 @@ use super::{MAX_TTL, NAME, START, await_locks, bootstraps, hold, list, problem};
 use crate::secs;
 use quorate_checks::Stage;
 use quorate_core::{BootstrapRefusal, ConsensusProblem, Locks};
-use quorate_sim::{NodeIndex, config};
+use quorate_sim::{Config, NodeIndex, config};
+
+fn voter(name: &str) -> Config {
+    let locks = Locks::voters(["a", "b", "c"]);
+    config().locks(locks).max_ttl(MAX_TTL).name(name).seed(NAME)
+}
 
 fn start(sim: &mut Stage, name: &str) -> NodeIndex {
-    let voter = config().locks(Locks::voters(["a", "b", "c"])).max_ttl(MAX_TTL);
-    sim.start(voter.name(name).seed(NAME))
+    sim.start(voter(name))
 }
 
 #[test]
@@ -55,4 +59,20 @@ fn all_voters_recover_at_once_although_a_predecessor_is_still_listed() {
     sim.run_for(secs(5));
     let new = ["a", "b"].map(|name| start(&mut sim, name));
     await_locks(&mut sim, new[0], secs(10));
+}
+
+#[test]
+fn seed_that_never_resolves_does_not_keep_a_predecessor_listed() {
+    let mut sim = Stage::new(1);
+    let start = |sim: &mut Stage, name: &str| sim.start(voter(name).seed("gone.test"));
+    list(&mut sim, 0..3);
+    let [a, b, c] = ["a", "b", "c"].map(|name| start(&mut sim, name));
+    await_locks(&mut sim, c, START);
+
+    sim.crash(a);
+    sim.crash(b);
+    list(&mut sim, 2..4);
+    let new_a = start(&mut sim, "a");
+    sim.run_for(secs(5));
+    await_locks(&mut sim, new_a, START);
 }
