@@ -33,7 +33,8 @@ pub(crate) enum Inspect {
     Jobs(jobs::Jobs),
     /// Show the number of shards on each replica, unowned shards, and failing shards and elections.
     Shards(View),
-    /// List the jobs, shards and elections that are failing, with their errors, and missed runs.
+    /// List the jobs, shards and elections that are failing, with their errors, missed runs, and the locks that
+    /// a forgotten lease blocks.
     Failures(View),
     /// List stuck entity instances, and the busiest ones, across all replicas.
     Entities(entities::Entities),

@@ -4,6 +4,7 @@ mod spelling;
 #[cfg(test)]
 mod tests;
 
+use super::characters::find_leftover;
 use super::text::Text;
 use super::validate::VARIABLE_NAME;
 use super::{Config, ConfigError, ConfigFault, KeyRing, Locks, Security, WitnessUrl, trim_setting};
@@ -166,6 +167,15 @@ impl Config {
     }
 }
 
+/// Adds the likely cause to what a malformed variable allows, because `"15s"` with its quotes looks right in an
+/// error. The text has no part of the value, which may be a secret.
+fn explain(allowed: &str, value: &str) -> String {
+    match find_leftover(value) {
+        Some(leftover) => alloc::format!("{allowed}, but it has {leftover}"),
+        None => allowed.into(),
+    }
+}
+
 /// The environment variables, and what reading them has turned up so far.
 pub(super) struct Variables {
     /// The variables that are not empty.
@@ -209,7 +219,8 @@ impl Variables {
                 WITNESS => String::from(HIDDEN),
                 _ => value.to_string_lossy().into_owned(),
             };
-            self.fault(name, shown, T::FORM);
+            let allowed = explain(T::FORM, &value.to_string_lossy());
+            self.fault(name, shown, allowed);
             return None;
         };
 
@@ -293,7 +304,7 @@ impl Variables {
         let lines = Zeroizing::new(String::from_utf8_lossy(text).replace(',', "\n"));
         let Ok(keys) = KeyRing::parse(&lines) else {
             let allowed = "1 to 8 comma-separated keys, each 64 hex digits or 44 base64 characters";
-            self.fault(KEY, HIDDEN, allowed);
+            self.fault(KEY, HIDDEN, explain(allowed, &lines));
             return Security::Unset;
         };
         Security::Keys(keys)
@@ -314,11 +325,8 @@ impl Variables {
                 } else {
                     String::from("(hidden in case it is a key)")
                 };
-                self.fault(
-                    KEY_FILE,
-                    shown,
-                    alloc::format!("a file with one key per line ({error})"),
-                );
+                let allowed = alloc::format!("a file with one key per line ({error})");
+                self.fault(KEY_FILE, shown, explain(&allowed, &path.to_string_lossy()));
                 Security::Unset
             }
         }

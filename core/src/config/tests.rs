@@ -565,7 +565,14 @@ fn voters_are_separated_only_by_commas() {
     };
 
     assert_eq!(validate("a, b, c"), Ok(()));
-    for list in ["a b c", "a, b\u{a0}c", "a,b,c # the database hosts", "\"a,b,c\""] {
+    for list in [
+        "a b c",
+        "a;b;c",
+        "[a,b,c]",
+        "a, b\u{a0}c",
+        "a,b,c # the database hosts",
+        "\"a,b,c\"",
+    ] {
         assert_eq!(validate(list).expect_err(list).faults[0].field, "voters");
     }
 }

@@ -113,8 +113,7 @@ impl Faults {
         if name.contains(is_control_character) {
             self.add(field, name, format!("free of control characters{advice}"));
         } else if let Some(leftover) = find_leftover(name) {
-            let allowed =
-                format!("written without {leftover}, which an env file passes on unchanged{advice}");
+            let allowed = format!("just the name, but it has {leftover}{advice}");
             self.add(field, name, allowed);
         }
     }
@@ -230,11 +229,11 @@ impl Config {
         faults.name("name", &self.name, "");
         faults.name("zone", &self.zone, "");
         for voter in self.locks.voter_names() {
-            if voter.contains(char::is_whitespace) {
+            if voter.contains(|ch: char| ch.is_whitespace() || matches!(ch, ';' | '[' | ']')) {
                 faults.add(
                     "voters",
                     voter,
-                    "names without white space or comments, separated by commas",
+                    "names without white space, brackets or comments, separated by commas",
                 );
             } else {
                 faults.name("voters", voter, "");

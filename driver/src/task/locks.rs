@@ -694,7 +694,7 @@ impl LockCalls {
                 attempts: 1,
                 error: format!(
                     "its work ended, but a thread, task or value still has its `Lease`; if that lease was \
-                     forgotten, revoke the token {token}"
+                     forgotten, revoke the lock with `quorate locks revoke KEY --token {token}`"
                 ),
                 at: system_time(before(self.shared.wall(), waited)).unwrap_or(SystemTime::UNIX_EPOCH),
                 host: None,
