@@ -316,7 +316,9 @@ fn record_reaches_group_when_node_leaves_during_a_short_outage() {
     for voter in voters {
         hosts.sim.pause(voter);
     }
-    hosts.sim.run_for(secs(2));
+
+    // Together with the election that may follow, this stays below the 3 s after which the node gives up.
+    hosts.sim.run_for(Duration::from_millis(1_500));
     for voter in voters {
         hosts.sim.resume(voter);
     }
