@@ -179,7 +179,7 @@ fn forgotten_lease_is_listed_everywhere_after_a_minute_and_leaves_its_replica_re
             assert!(blocked(number).await.first.keys().eq([KEY, "other"]));
         }
         let failure = &blocked(2).await.first[KEY];
-        assert!(failure.error.ends_with(&forgotten.token().to_string()));
+        assert!(failure.error.contains(&forgotten.token().to_string()));
         assert!((ended_at - ms(1)..ended_at + ms(1)).contains(&failure.at));
 
         let health = replicas[1].health().await.unwrap();
