@@ -464,6 +464,8 @@ fn witness_url_is_refused_when_it_has_white_space() {
         ("file:/a\tb", "a tab at position 8"),
         ("file:/a b  ", "a space at its end"),
         ("file:/a # the witness", "a # that starts a comment in its path"),
+        ("${secret_url}", "an unexpanded variable"),
+        ("'postgres://me:secret@db/a'", "a leading or trailing quote"),
         ("file:/${APP}/a", "an unexpanded variable in its path"),
     ] {
         let error = valid().locks(Locks::witness(url)).validate().unwrap_err();

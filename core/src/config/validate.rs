@@ -132,6 +132,13 @@ impl Faults {
 /// Describes the first thing in a witness URL that was probably not meant to be part of it. The description quotes
 /// no value, because the URL may contain a password.
 fn find_stray_text(url: &WitnessUrl) -> Option<String> {
+    // A quote or a variable at the start hides the scheme.
+    if url.kind().is_none()
+        && let Some(leftover) = find_leftover(url.expose())
+    {
+        return Some(leftover.into());
+    }
+
     let in_parameter = |(name, value)| Some(format!("{} in its {name}", find_leftover(value)?));
     let path = url.expose().strip_prefix("file:").map(|path| ("path", path));
     find_stray_character(url).or_else(|| url.record_parameters().chain(path).find_map(in_parameter))

@@ -4,13 +4,13 @@ use crate::sim::Sim;
 use quorate_core::Duration;
 
 /// Text that ends a script element, begins a comment, and has a line break that only JavaScript recognises.
-const NASTY: &str = "</script><b>\u{2028}<!--\"\\'&";
+const NASTY: &str = "</script><b>\u{2028}<!--\"\\&'";
 
 fn recorded_run() -> (Sim<Idle>, Vec<Violation>) {
     let mut sim = Sim::builder()
         .seed(5)
         .hosts(3)
-        .config(|_, config| config.name(NASTY.replace('\u{2028}', "")))
+        .config(|_, config| config.name(NASTY.replace('\u{2028}', "") + "x"))
         .observer(Recording::new(1_000))
         .build_with(|_| Idle);
     sim.run_for(Duration::from_secs(2));

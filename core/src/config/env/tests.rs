@@ -387,7 +387,6 @@ fn malformed_variable_is_explained_by_what_an_env_file_left_in_it() {
     for (name, value, cause) in [
         ("QUORATE_MAX_TTL", "\"15s\"", "quote"),
         ("QUORATE_ALONE", "true # on a laptop", "comment"),
-        ("QUORATE_WITNESS", "${SECRET_URL}", "unexpanded variable"),
         ("QUORATE_KEY", "'SECRET'", "quote"),
         ("QUORATE_KEY_FILE", "\"/run/key\"", "quote"),
     ] {
