@@ -75,7 +75,7 @@ impl Source {
     }
 
     /// **SAFETY (listed voters)** Returns whether the addresses rest on enough recent answers to be a list.
-    pub(super) const fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         matches!(self.seed, Seed::Addr(_)) || self.recent_answers >= ANSWERS_PER_LIST
     }
 
