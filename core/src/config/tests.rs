@@ -559,6 +559,7 @@ fn ordinary_and_percent_encoded_names_are_valid() {
     }
 }
 
+#[cfg(feature = "std")]
 #[test]
 fn voters_are_separated_only_by_commas() {
     let validate = |list| {

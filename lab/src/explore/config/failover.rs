@@ -30,10 +30,10 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "failover-shortened",
         about: "a failover undoes the start of a group, a process shortens the wait, and a process takes over",
-        purposes: &[ShortenWait, Renew, TakeOver],
-        writes: 3,
-        locks: 1,
-        ticks: 2,
+        purposes: &[ShortenWait, TakeOver],
+        writes: 2,
+        locks: 2,
+        ticks: 1,
         ..FAILOVER
     },
     Config {
