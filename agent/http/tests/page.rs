@@ -341,7 +341,8 @@ async fn error_text_needs_the_socket_or_a_token() {
     // One failure of each kind. The last loop ends at once, with an error about its period.
     let period = Duration::from_hours(10 * 365 * 24);
     let job = cluster.job("job").every(period).max_delay(period);
-    let (shards, election) = (cluster.named_shards("set", ["shard"]), cluster.elect("election"));
+    let shards = cluster.named_shards("set", ["shard"]);
+    let election = cluster.elect("election");
     tokio::spawn(job.run(async |_, _| fail()));
     tokio::spawn(shards.run(async |_, _| fail()));
     tokio::spawn(election.lead(async |_| fail()));
