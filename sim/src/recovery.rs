@@ -3,6 +3,7 @@
 use crate::app::App;
 use crate::sim::Sim;
 use crate::world::{NodeIndex, Process, World};
+use quorate_core::internal::BOOTSTRAP_DELAY;
 use quorate_core::internal::{GroupId, WitnessRecord};
 use quorate_core::{Config, ConsensusProblem, Duration, LockMode, NodeId, Role};
 use std::collections::BTreeSet;
@@ -36,7 +37,7 @@ pub fn recovery_bound(config: &Config) -> Duration {
 /// - The last contact with a coordinator counts for two election timeouts.
 /// - Up to eight bootstraps or elections fail because two candidates compete. Each takes up to twice the
 ///   election timeout for each candidate.
-/// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and the new cluster then waits
+/// - A bootstrap candidate waits for `BOOTSTRAP_DELAY` and `bootstrap_wait`, and the new cluster then waits
 ///   out its grace period. With a witness, the same time passes before a takeover.
 /// - With a witness, a replica has to keep up for as long as a minute before it becomes the second voter.
 /// - A node that is still leaving needs up to `max_ttl`, `leave_wait` and `leave_timeout`.
@@ -54,7 +55,7 @@ pub fn group_bound(config: &Config) -> Duration {
         + 2 * config.max_ttl
         + 2 * config.tuning.heartbeat_timeout
         + (2 + 4 * TRIALS) * config.tuning.election_timeout
-        + config.tuning.bootstrap_delay
+        + BOOTSTRAP_DELAY
         + config.tuning.bootstrap_wait
         + grace
 }
@@ -280,11 +281,12 @@ pub fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), String> 
         let Some(replica) = process.node().map(quorate_core::Node::replica) else {
             continue;
         };
+
+        // Without fixed seats, the voters without a seat may be only the group's clients.
+        if !replica.rules().has_fixed_seats() && !replica.is_seated() {
+            continue;
+        }
         let Some(group) = replica.group() else {
-            // Without fixed seats, the voters outside the group are only its clients.
-            if !replica.rules().has_fixed_seats() {
-                continue;
-            }
             return Err(format!("{index} belongs to no group"));
         };
         let Some(leader) = replica.leader() else {

@@ -59,8 +59,8 @@ impl Reports {
         view: &View<'_>,
         before: &ReplicaState,
     ) {
-        let leader = view.raft.leader();
-        if leader != before.leader {
+        let leader = view.reported_leader();
+        if leader != before.reported_leader {
             let reason = match leader {
                 Some(_) => None,
                 None => Some(leader_lost_reason(view, before)),

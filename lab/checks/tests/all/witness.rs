@@ -98,6 +98,40 @@ fn witness_away(how: WitnessFault) -> FaultKind {
     FaultKind::Witness { hosts, how }
 }
 
+#[test]
+fn replaced_learner_reports_the_current_coordinator() {
+    let mut sim = Stage::new(1);
+    let nodes = sim.join_all(8, replica().max_voters(3));
+    sim.run_for(TAKEOVER_BOUND + secs(4));
+
+    // The learners are silent for long enough that other voters take their places.
+    let seated = seats(&sim);
+    let learners = |sim: &Stage| {
+        let is_learner = |node: &NodeIndex| !seated.contains(node) && sim.replica(*node).group().is_some();
+        nodes.iter().copied().filter(is_learner).collect::<Vec<_>>()
+    };
+    for _ in 0..3 {
+        for learner in learners(&sim) {
+            let host = sim.world().process(learner).host;
+            sim.inject(FaultKind::Pause { host }, secs(2));
+        }
+        sim.run_for(secs(10));
+    }
+
+    let old = sim.leader().unwrap();
+    sim.crash(old);
+    sim.run_for(secs(10));
+    let new = sim.leader().unwrap();
+    let is_behind = |&learner: &NodeIndex| sim.replica(learner).applied() < sim.replica(new).applied();
+    assert!(learners(&sim).iter().any(is_behind));
+
+    for learner in learners(&sim) {
+        let status = sim.node_of(learner).status(sim.now()).consensus;
+        assert_eq!(status.coordinator, Some(sim.id(new)));
+        assert!(!status.voters.iter().any(|voter| voter.node == sim.id(old)));
+    }
+}
+
 /// An empty witness may have lost a record, so the first group waits for the longest lease.
 #[test]
 fn first_start_waits_for_max_ttl() {
