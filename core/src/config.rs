@@ -25,7 +25,7 @@ use core::ops::RangeInclusive;
 pub use key::{KeyError, KeyId, KeyRing, KeyText, SecretKey};
 pub use locks::{LockMode, Locks};
 pub use seed::{DEFAULT_PORT, Seed, SeedError};
-pub use tuning::Tuning;
+pub use tuning::{BOOTSTRAP_DELAY, Tuning};
 pub use validate::{ConfigError, ConfigFault};
 pub use witness::WitnessUrl;
 pub(crate) use {locks::Choice, seed::parse_ip, validate::VARIABLE_NAME};
@@ -288,7 +288,7 @@ config! {
     /// Maximum size of the lock table, 4 KiB to 8 MiB. Default 4 MiB. The coordinator's value applies.
     ///
     /// Each holder or waiter takes up the size of its key and metadata, plus 64 bytes. Each job's record
-    /// takes up the size of its key, hosts and errors, plus 64 bytes. These records may fill at most a quarter
+    /// takes up the size of its key, host and last error, plus about 70 bytes. These records may fill at most a quarter
     /// of the table.
     max_lock_bytes: u32 = 4 << 20,
 

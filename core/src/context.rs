@@ -38,4 +38,5 @@ impl Context<'_> {
 ///
 /// The part may already have processed the part before the error. `Node` counts the frame as dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BadFrame;
+#[allow(unreachable_pub, reason = "`Wire` returns it")]
+pub struct BadFrame;

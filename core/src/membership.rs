@@ -57,6 +57,8 @@ use table::MemberTable;
 /// How overdue a timer must be to count as late. This node may then have been paused, so the silence of other
 /// members is not held against them.
 const LATE: Duration = Duration::from_millis(100);
+/// Number of peers that receive the news in each gossip round.
+const GOSSIP_FANOUT: usize = 3;
 
 /// Where a record came from.
 #[derive(Clone, Copy, Debug)]
@@ -284,7 +286,7 @@ impl Membership {
     }
 
     fn send_gossip(&mut self, cx: &mut Context<'_>) {
-        let count = self.peers.ids().len().min(cx.config.tuning.gossip_fanout.into());
+        let count = self.peers.ids().len().min(GOSSIP_FANOUT);
         if count == 0 {
             return;
         }

@@ -25,12 +25,13 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use crate::base::{Duration, Instant, NodeId, Path, RecordVersion, Usage, canonical, earliest};
+use crate::base::{
+    Duration, Instant, NodeId, Path, RecordVersion, TransmitError, Usage, canonical, earliest,
+};
 use crate::config::{Config, KeyId, KeyRing, LockMode, Role};
 use crate::context::Context;
 use crate::crypto::{Crypto, KeyRng, Rng, Stream};
 use crate::log::trace;
-use crate::node::TransmitError;
 use crate::stats::DropReason;
 use crate::status::{KeyUsage, NotReady, QuarantineReason, Quarantined, RejectReason, Settings};
 use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};

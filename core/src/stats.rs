@@ -329,9 +329,10 @@ stats! {
     runs_failed: Counter in attempts,
     /// Attempts at job runs that were interrupted on this node.
     runs_interrupted: Counter in attempts,
-    /// Job runs that were still running or waiting on this node when a later run became due.
+    /// Job runs that were still running or waiting on this node when a later run became due, or a minute
+    /// after they were due.
     runs_overdue: Counter in runs,
-    /// Scheduled job runs that no replica finished in time. Several nodes can count the same run.
+    /// Scheduled job runs that no replica finished in time, and that this node has found.
     runs_missed: Counter in runs,
     /// Times that a leader's work returned an error or panicked on this node.
     leaders_failed: Counter in failures,

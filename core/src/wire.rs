@@ -12,12 +12,13 @@ mod tests;
 #[cfg(test)]
 pub(crate) mod vectors;
 
-pub(crate) use codec::{Output, Tagged, Wire, known_flags, number, put_flags, read_flags, wire};
+pub use codec::{Output, Tagged, Wire, fitting, put_flags, read_flags, wire};
+pub(crate) use codec::{known_flags, number};
 #[cfg(feature = "simulation")]
 pub use frame::FRAME_KINDS;
 pub(crate) use frame::{Frame, FrameWriter, Frames, kind, put_frame};
 pub(crate) use header::{Header, Kind, ProtocolFlavor};
-pub(crate) use reader::Reader;
+pub use reader::Reader;
 
 /// Maximum size of a datagram (UDP payload) in bytes. This fits every IPv6 path and all common tunnels
 /// without fragmentation.

@@ -13,8 +13,8 @@ mod table;
 mod task;
 
 use crate::error::{MessageError, RequestError, WorkError};
+use crate::failures::loops::LoopKind;
 use crate::shards::Shards;
-use crate::shared::loops::LoopKind;
 use crate::topics::{FINISH_WITHIN, HandlerError, Inbox, Subscription, Topic};
 pub use alarms::{Alarm, AlarmQuery};
 pub use list::{EntityList, EntityRow};

@@ -3,9 +3,7 @@
 //! Each message is self-contained and includes the text of its cause. `source` therefore never returns an
 //! error whose text would then appear twice in a log.
 
-use crate::jobs::schedule::system_time;
 use quorate_core::LockError as Refusal;
-use quorate_core::internal::{may_have_run, retry_after};
 use quorate_core::{BootstrapRefusal, ConfigError, Duration, LostReason, NodeId, NotReady, WallTime};
 use std::convert::Infallible;
 use std::io;
@@ -232,14 +230,35 @@ impl LockError {
     /// A lock stays held for as long as its holder renews it. To wait for it in the queue, use
     /// [`acquire`](crate::LockBuilder::acquire).
     pub fn retry_after(&self) -> Option<Duration> {
-        retry_after!(*self, {
-            Self::OtherShardCount { .. }
+        let refusal = match *self {
+            Self::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            } => Refusal::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            },
+            Self::Timeout => Refusal::Timeout,
+            Self::NoQuorum { answering, needed } => Refusal::NoQuorum { answering, needed },
+            Self::CannotStart(reason) => Refusal::CannotStart(reason),
+            Self::NotOpen => Refusal::NotOpen,
+            Self::TooManyWaiters(limit) => Refusal::TooManyWaiters(limit),
+            Self::TableFull => Refusal::TableFull,
+            Self::TooManyRequests => Refusal::TooManyRequests,
+            Self::OtherCapacity(_)
+            | Self::OtherShardCount { .. }
             | Self::Invalid(_)
+            | Self::NotConfigured
             | Self::Lost(_)
             | Self::Released
             | Self::Unconfirmed
-            | Self::Closed => None,
-        })
+            | Self::Closed => return None,
+        };
+        refusal.retry_after()
     }
 }
 
@@ -294,7 +313,7 @@ impl WorkError {
 /// A single run of a job did not start, did not succeed, or was not recorded. `E` is the work's own error.
 ///
 /// Returned by [`Job::once`](crate::Job::once), [`Job::begin_run`](crate::Job::begin_run) and
-/// [`LockGuard::finish_run`](crate::LockGuard::finish_run).
+/// [`RunGuard::finish_run`](crate::locks::RunGuard::finish_run).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError<E = Infallible> {
@@ -303,7 +322,10 @@ pub enum JobError<E = Infallible> {
     #[error(transparent)]
     Work(#[from] WorkError),
     /// The run is planned for more than 5 s after the cluster's current time. The work has not started.
-    #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
+    #[error(
+        "the run is due at {}, more than 5 s after the cluster time ({}); wait, or check the clocks",
+        WallTime::from(*due), WallTime::from(*now)
+    )]
     #[non_exhaustive]
     TooEarly {
         /// When the run is planned.
@@ -312,7 +334,10 @@ pub enum JobError<E = Infallible> {
         now: SystemTime,
     },
     /// The run would start later than [`max_delay`](crate::Job::max_delay) allows. The work has not started.
-    #[error("{}", Refusal::RunTooLate { due: (*due).into(), now: (*now).into(), max_delay: *max_delay })]
+    #[error(
+        "the run was due at {}, more than {max_delay:?} before the cluster time ({})",
+        WallTime::from(*due), WallTime::from(*now)
+    )]
     #[non_exhaustive]
     TooLate {
         /// When the run is planned.
@@ -325,7 +350,11 @@ pub enum JobError<E = Infallible> {
     /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
     /// ahead when that run started. No run starts before that time, unless the record is
     /// [removed](crate::Job::remove_run).
-    #[error("{}", Refusal::RunInFuture { finished: (*finished).into(), now: (*now).into() })]
+    #[error(
+        "a run due at {} is recorded as finished, but the cluster time is only {}; correct the voters' clocks if \
+         they are behind, or else delete the record with remove_run",
+        WallTime::from(*finished), WallTime::from(*now)
+    )]
     #[non_exhaustive]
     InFuture {
         /// When the recorded run was planned.
@@ -333,9 +362,13 @@ pub enum JobError<E = Infallible> {
         /// The cluster's time.
         now: SystemTime,
     },
-    /// The run may have finished already, because its job has no record and the cluster has lost records that
-    /// old. The work has not started, and the run counts as missed. See [`Job::catch_up`](crate::Job::catch_up).
-    #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
+    /// The run may have finished already, because the cluster has lost records that recent, and knows of no later
+    /// run. The work has not started, and the run counts as missed. See [`Job::catch_up`](crate::Job::catch_up).
+    #[error(
+        "skipped the run due at {}, which may have finished already: the cluster does not know all runs up to {}; \
+         use catch_up if the job is safe to repeat",
+        WallTime::from(*due), WallTime::from(*forgotten)
+    )]
     #[non_exhaustive]
     Forgotten {
         /// When the run is planned.
@@ -386,30 +419,21 @@ impl<E> JobError<E> {
             _ => None,
         }
     }
+}
 
-    /// Converts the core's reason for refusing to start a run.
-    pub(crate) fn of_run(refusal: Refusal) -> Self {
-        let time = |time: WallTime| system_time(time).unwrap_or(SystemTime::UNIX_EPOCH);
-
-        match refusal {
-            Refusal::RunTooEarly { due, now } => Self::TooEarly {
-                due: time(due),
-                now: time(now),
-            },
-            Refusal::RunTooLate { due, now, max_delay } => Self::TooLate {
-                due: time(due),
-                now: time(now),
-                max_delay,
-            },
-            Refusal::RunInFuture { finished, now } => Self::InFuture {
-                finished: time(finished),
-                now: time(now),
-            },
-            Refusal::RunForgotten { due, forgotten } => Self::Forgotten {
-                due: time(due),
-                forgotten: time(forgotten),
-            },
-            refusal => LockError::from(refusal).into(),
+impl JobError {
+    /// Converts an error that no work has caused.
+    pub(crate) fn widen<E>(self) -> JobError<E> {
+        match self {
+            Self::Work(error) => JobError::Work(error),
+            Self::TooEarly { due, now } => JobError::TooEarly { due, now },
+            Self::TooLate { due, now, max_delay } => JobError::TooLate { due, now, max_delay },
+            Self::InFuture { finished, now } => JobError::InFuture { finished, now },
+            Self::Forgotten { due, forgotten } => JobError::Forgotten { due, forgotten },
+            Self::FailedBefore { due } => JobError::FailedBefore { due },
+            Self::Replaced => JobError::Replaced,
+            Self::TimedOut(limit) => JobError::TimedOut(limit),
+            Self::NotRecorded => JobError::NotRecorded,
         }
     }
 }
@@ -498,10 +522,28 @@ pub enum MessageError {
 impl MessageError {
     /// Returns whether a handler may have started working on the message. If not, it is safe to retry.
     pub const fn may_have_run(&self) -> bool {
-        may_have_run!(self, {
-            Self::Closed => true,
-            Self::Invalid(_) | Self::UnknownMember(_) | Self::Lookup(_) => false,
-        })
+        match self {
+            Self::Failed(_)
+            | Self::Panicked(_)
+            | Self::BadReply(_)
+            | Self::Dropped
+            | Self::Moved
+            | Self::TooSlow
+            | Self::Timeout
+            | Self::Disconnected
+            | Self::Closed => true,
+            Self::Full
+            | Self::NotServed
+            | Self::NoHolder
+            | Self::BadRequest(_)
+            | Self::StartFailed(_)
+            | Self::Unreachable
+            | Self::NoQuorum
+            | Self::NotReady
+            | Self::Invalid(_)
+            | Self::UnknownMember(_)
+            | Self::Lookup(_) => false,
+        }
     }
 
     /// Returns the minimum time to wait before a retry, or `None` if the same call would fail again. In that

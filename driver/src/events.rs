@@ -1,8 +1,8 @@
 //! The stream of cluster events.
 
-use crate::shared::command::Handle;
-use crate::shared::coop::StreamBudget;
-use crate::shared::event_queue::EventQueue;
+use crate::command::Handle;
+use crate::coop::StreamBudget;
+use crate::delivery::event_queue::EventQueue;
 use futures_core::Stream;
 use quorate_core::ClusterEvent;
 use std::future::poll_fn;

@@ -3,10 +3,16 @@
 
 mod errors;
 
-use crate::{Cluster, ClusterEvent, Events, Lease, LockError, LockGuard};
-use quorate_core::{Duration, Instant};
+use crate::cluster::Cluster;
+use crate::error::LockError;
+use crate::events::Events;
+use crate::lease::Lease;
+use crate::locking::LockGuard;
+use quorate_core::{ClusterEvent, Duration, Instant};
 
-pub use crate::locking::LeaseState;
+#[cfg(feature = "simulation")]
+pub use crate::jobs::lab::*;
+pub use crate::lease::LeaseState;
 // The agent binds its TCP address by the same rule.
 #[cfg(feature = "os")]
 pub use crate::os::bind_or_ipv4;
@@ -104,7 +110,7 @@ impl LockGuard {
 
 #[cfg(feature = "testing")]
 #[doc(hidden)]
-impl crate::PacketFilter {
+impl crate::testing::PacketFilter {
     /// Returns whether to send a datagram. Call this once per datagram, in the order in which they are sent.
     pub fn passes(&mut self, to: std::net::SocketAddr, datagram: &[u8]) -> bool {
         (self.0)(to, datagram)

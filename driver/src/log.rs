@@ -2,16 +2,16 @@
 //!
 //! Data goes into fields, not into the message. Targets and field names are stable, while messages may be
 //! reworded. `warn` is for events that an operator should act on. This module logs the node's events, while
-//! locks, shards and entities log their own.
+//! locks, jobs, shards and entities log their own.
 
 mod limit;
 
 use crate::error::DriverError;
 pub(crate) use limit::{Limiter, warn_limited};
-use quorate_core::internal::{Attempt, LockCounts, ZoneRisk};
+use quorate_core::internal::{LockCounts, ZoneRisk};
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, CoordinatorLostReason, Duration, LeaveReason,
-    LockMode, Node, NodeId, NotReady, Security, WallTime, WitnessUrl,
+    LockMode, Node, NodeId, NotReady, Security, WitnessUrl,
 };
 use std::error::Error;
 use std::iter::successors;
@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 // `src/logging.md` has a table of these targets.
 pub(crate) const CLUSTER: &str = "quorate::cluster";
 pub(crate) const ENTITIES: &str = "quorate::entities";
-const JOBS: &str = "quorate::jobs";
+pub(crate) const JOBS: &str = "quorate::jobs";
 pub(crate) const LOCKS: &str = "quorate::locks";
 pub(crate) const MESSAGES: &str = "quorate::messages";
 pub(crate) const SHARDS: &str = "quorate::shards";
@@ -256,65 +256,6 @@ fn cluster_event(own: &Node, coordinator: Option<NodeId>, event: &ClusterEvent) 
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
         event => log!(info, "{event}"),
     }
-}
-
-/// Logs an event about a run of a job.
-pub(crate) fn run_event(node: NodeId, event: &ClusterEvent) {
-    match event {
-        ClusterEvent::RunFinished { key, due, took, .. } => {
-            info!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took),
-                "job run succeeded"
-            );
-        }
-        ClusterEvent::RunFailed {
-            key,
-            due,
-            attempt,
-            error,
-            ..
-        } => {
-            let error = error.as_str();
-            warn!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error,
-                "job attempt failed"
-            );
-        }
-        ClusterEvent::RunInterrupted { key, due, .. } => {
-            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "job run interrupted");
-        }
-        ClusterEvent::RunOverdue { key, due, .. } => {
-            warn!(
-                target: JOBS, %node, key = &**key, due = %WallTime::from(*due),
-                "job is still running, but its next run is due"
-            );
-        }
-        ClusterEvent::RunsMissed { key, last, count, .. } => {
-            warn!(
-                target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count,
-                "job runs missed"
-            );
-        }
-        event => info!(target: JOBS, %node, "{event}"),
-    }
-}
-
-/// Logs why a scheduled run is missed although it is not too late.
-pub(crate) fn run_skipped(node: NodeId, key: &str, due: WallTime) {
-    warn!(
-        target: JOBS, %node, key, %due,
-        "skipping a run that may have finished before the cluster started; perform it with `quorate jobs run` \
-         or run_now, or use catch_up if the job is safe to repeat"
-    );
-}
-
-/// Logs an attempt whose replica could not report its end.
-pub(crate) fn run_abandoned(node: NodeId, key: &str, attempt: &Attempt) {
-    warn!(
-        target: JOBS, %node, key, due = %attempt.due, attempt = attempt.retries.number,
-        host = attempt.host.as_deref(),
-        "found a job run whose replica died or lost the lock"
-    );
 }
 
 /// Logs a change in the reason why locks are unavailable.

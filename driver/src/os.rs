@@ -8,6 +8,7 @@ mod test_nodes;
 mod udp;
 
 use crate::error::StartError;
+use crate::setup::Setup;
 use crate::sync::{Mutex, lock};
 #[cfg(feature = "ring")]
 pub use aead::RingAead;
@@ -43,7 +44,7 @@ pub fn host_name() -> String {
 ///
 /// # Errors
 /// Invalid settings, a socket that cannot be set up, or a failure of the system's random number generator.
-pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
+pub fn prepare(mut config: Config) -> Result<(Setup, Udp), StartError> {
     if config.name.is_empty() {
         config.name = host_name();
     }
@@ -62,7 +63,7 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
         error,
     })?;
 
-    let setup = crate::runtime::Setup::new(config, *seed).entropy(fill_random);
+    let setup = Setup::new(config, *seed).entropy(fill_random);
     #[cfg(feature = "ring")]
     let setup = setup.aead(Box::new(RingAead));
     Ok((setup, udp))

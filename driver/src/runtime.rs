@@ -33,7 +33,8 @@ pub use crate::os::RingAead;
 pub use crate::os::{
     Clock, LazyTimer, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve, spawn_thread, start_test_nodes,
 };
-pub use crate::task::{Driver, Setup};
+pub use crate::setup::Setup;
+pub use crate::task::Driver;
 pub use quorate_core::{
     Aead, AeadFailed, AeadProvider, Instant, MAX_DATAGRAM, Path, TransmitError, WallTime,
 };

@@ -10,12 +10,12 @@ mod subscribers;
 mod subscription;
 
 use crate::cluster::{Call, Cluster};
+use crate::command::{Command, Outcome};
+use crate::delivery::slot::{OpKey, Wake, slot};
 use crate::error::{Closed, MessageError};
 use crate::locking::lock_key;
 use crate::mailbox::holder_key;
-use crate::shared::command::{Command, Outcome};
-use crate::shared::slot::{OpKey, Wake, slot};
-use crate::shared::unread::Values;
+use crate::mailbox::unread::Values;
 pub use answers::{Answer, AnswerList, Answers};
 use bytes::Bytes;
 pub use codec::Codec;

@@ -52,7 +52,7 @@ To run a job on just one host, put the same line in every host's crontab:
 .PP
 .RS
 .nf
-0 3 * * * /usr/local/bin/quorate once \-\-within 20h jobs/backup \-\- /usr/local/bin/backup
+0 3 * * * /usr/local/bin/quorate once jobs/backup \-\- /usr/local/bin/backup
 .fi
 .RE
 .SH SEE ALSO

@@ -5,15 +5,13 @@ use crate::body::{self, Body};
 use crate::jobs::unix_ms;
 use crate::node::{JSON, Nodes, Unanswered};
 use crate::problem::Problem;
-use futures_lite::future;
 use http::{Response, StatusCode};
 use quorate_core::WallTime;
 use quorate_driver::status::Failures;
 use quorate_driver::{Cluster, Failure};
 use serde::Serialize;
 
-/// The maximum number of failing jobs, and of missed ones, in a response. Shards and elections have the same
-/// limit.
+/// The maximum number of missed jobs in a response. The lists of failures have the same limit.
 const MAX_JOBS: usize = 100;
 /// The maximum number of names in a warning.
 const MAX_NAMES: usize = 3;
@@ -60,21 +58,14 @@ pub(crate) struct FailingList {
 
 impl FailingList {
     pub(crate) fn new(failures: Failures, error_text: ErrorText) -> Self {
-        let mut list = Self {
-            failing: failures.count,
-            failures: Vec::new(),
-        };
-        for (name, failure) in failures.first {
-            list.push(name, failure, error_text);
-        }
-        list
-    }
-
-    fn push(&mut self, name: String, failure: Failure, error_text: ErrorText) {
-        self.failures.push(Failing {
+        let failing = |(name, failure)| Failing {
             name,
             attempts: Attempts::new(failure, error_text),
-        });
+        };
+        Self {
+            failing: failures.count,
+            failures: failures.first.into_iter().map(failing).collect(),
+        }
     }
 
     /// Returns a warning that names the first few, unless nothing is failing.
@@ -117,7 +108,7 @@ struct Report {
 
 impl Report {
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.jobs.warning("job(s)", "jobs"));
+        let mut warnings = Vec::from_iter(self.jobs.warning("job(s)", "failures"));
 
         let count = self.missed.len();
         if let Some(keys) = first_names(self.missed.iter().map(|missed| &missed.key), count) {
@@ -156,10 +147,13 @@ fn first_names<'a>(names: impl Iterator<Item = &'a String>, count: usize) -> Opt
 pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Response<Body>, Problem> {
     // Take the snapshot of the members first: a replica that does not answer may no longer be one afterwards.
     let nodes = Nodes::new(cluster).await?;
-    let (runs, failures) = future::zip(cluster.list_jobs(), cluster.list_failures()).await;
-    let runs = runs.map_err(|error| Problem::of_lock(&error, cluster))?;
+    let failures = cluster.list_failures().await;
+    if let Some(error) = &failures.jobs_error {
+        return Err(Problem::of_lock(error, cluster));
+    }
 
     let mut report = Report {
+        jobs: FailingList::new(failures.jobs, error_text),
         elections: FailingList::new(failures.elections, error_text),
         leases: FailingList::new(failures.leases, ErrorText::Shown),
         unanswered: nodes.unanswered(failures.unanswered),
@@ -169,22 +163,15 @@ pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Res
         let shards = FailingList::new(shards, error_text);
         report.shards.push(ShardSet { name, shards });
     }
-    for (key, run) in runs {
-        if let Some(due) = run.missed {
-            report.missed.push(Missed {
-                key: key.clone(),
-                due_ms: unix_ms(due),
-                due: WallTime::from(due).to_string(),
-            });
-        }
-        if let Some(failure) = run.failure {
-            report.jobs.failing += 1;
-            report.jobs.push(key, failure, error_text);
-        }
+    for (key, due) in failures.missed {
+        report.missed.push(Missed {
+            key,
+            due_ms: unix_ms(due),
+            due: WallTime::from(due).to_string(),
+        });
     }
 
     report.warnings = report.warnings();
-    report.jobs.failures.truncate(MAX_JOBS);
     report.missed.truncate(MAX_JOBS);
     Ok(body::json(StatusCode::OK, JSON, &report))
 }

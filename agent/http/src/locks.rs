@@ -2,7 +2,7 @@
 
 use crate::body::{self, Body};
 use crate::jobs::{self, Purpose};
-use crate::leases::{ClientClock, OnClose, Terms};
+use crate::leases::{ClientClock, Granted, OnClose, Terms};
 use crate::node::Nodes;
 use crate::problem::{Problem, Queueing};
 use crate::{Api, Caller};
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// The allowed range of `confirm_ms`.
 const CONFIRM_MS: RangeInclusive<u64> = 100..=300_000;
@@ -166,32 +166,26 @@ pub(crate) async fn acquire(
         confirm_within: request.confirm_ms.map(Duration::from_millis),
     };
 
-    match plan {
-        Some(plan) => {
-            let (guard, due) = begin_run(&api.cluster, key, request, plan).await?;
-            Arc::clone(&api.leases).hold(guard, Some(due), terms, api)
-        }
-        None => {
-            let guard = take_lock(&api.cluster, key, request).await?;
-            Arc::clone(&api.leases).hold(guard, None, terms, api)
-        }
-    }
+    let granted = match plan {
+        Some(plan) => begin_run(&api.cluster, key, request, plan).await?,
+        None => Granted::Lock(take_lock(&api.cluster, key, request).await?),
+    };
+    Arc::clone(&api.leases).hold(granted, terms, api)
 }
 
-/// Takes a job's lock for a run. Returns the guard and the time that the run is planned for.
+/// Takes a job's lock for a run.
 async fn begin_run(
     cluster: &Cluster,
     key: &str,
     request: LockRequest,
     plan: RunPlan,
-) -> Result<(LockGuard, SystemTime), Problem> {
+) -> Result<Granted, Problem> {
     let queueing = request.queueing();
     let mut job = cluster.job(key).priority(request.priority).wait(request.wait());
     if let Some(ttl_ms) = request.ttl_ms {
         job = job.ttl(Duration::from_millis(ttl_ms));
     }
-    // A late record repeats no work.
-    if request.catch_up || matches!(plan, RunPlan::Ended(_)) {
+    if request.catch_up {
         job = job.catch_up();
     }
     for (name, value) in request.metadata {
@@ -200,7 +194,7 @@ async fn begin_run(
 
     // Boxing keeps this large future out of every request's future, which is copied several times.
     let error = match Box::pin(job.begin_run(plan)).await {
-        Ok(Some(run)) => return Ok(run),
+        Ok(Some((run, due))) => return Ok(Granted::Run(run, due)),
         Ok(None) => {
             return Err(Problem::new(
                 StatusCode::CONFLICT,

@@ -8,8 +8,9 @@ use async_lock::Mutex;
 use core::net::SocketAddr;
 use core::time::Duration;
 use http::{Response, StatusCode};
+use quorate_driver::Failure;
 use quorate_driver::config::{LockMode, Security, WitnessUrl};
-use quorate_driver::status::{ConsensusProblem, FailedLoop, Status};
+use quorate_driver::status::{ConsensusProblem, Status};
 use quorate_driver::{Cluster, ClusterEvent, Health, LockError, Role};
 use serde::Serialize;
 
@@ -202,7 +203,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let (mut state, not_ready) = examine(api).await?;
     let ready = not_ready.is_none();
 
-    for failed in &mut state.health.failed_loops {
+    for failed in state.health.failed_loops.values_mut() {
         api.access.error_text().redact(&mut failed.error, "status");
     }
 
@@ -223,10 +224,8 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
 
-    for FailedLoop {
-        kind, name, error, ..
-    } in &health.failed_loops
-    {
+    for (id, Failure { error, .. }) in &health.failed_loops {
+        let (kind, name) = id.split_once(':').unwrap_or_default();
         warnings.push(format!(
             "this node has stopped running the {kind} {name:?}: {error}; fix the cause, and restart it"
         ));
@@ -235,7 +234,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let late = cluster.stats().await?.runs_late;
     if late > 0 {
         warnings.push(format!(
-            "{late} job(s) still running although a later run is due; see the log for their keys, \
+            "{late} job(s) overdue, or still running although a later run is due; see the log for their keys, \
              and `quorate locks` for their holders"
         ));
     }

@@ -1,7 +1,8 @@
-//! Errors for messages and requests.
+//! Errors for messages, requests and datagrams.
 
 use crate::base::NodeId;
 use alloc::string::String;
+use core::fmt;
 
 /// Why a message or request was rejected immediately. Nothing was queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,9 +89,55 @@ pub enum DeliveryError {
 impl DeliveryError {
     /// Returns whether a handler may have started working on the message. If not, it is safe to retry.
     pub const fn may_have_run(&self) -> bool {
-        crate::may_have_run!(self, {
-            Self::Leaving => true,
-            Self::TooLarge => false,
+        match self {
+            Self::Failed(_)
+            | Self::Panicked(_)
+            | Self::BadReply(_)
+            | Self::Dropped
+            | Self::Moved
+            | Self::TooSlow
+            | Self::Timeout
+            | Self::Disconnected
+            | Self::Leaving => true,
+            Self::Full
+            | Self::NotServed
+            | Self::NoHolder
+            | Self::BadRequest(_)
+            | Self::StartFailed(_)
+            | Self::Unreachable
+            | Self::NoQuorum
+            | Self::NotReady
+            | Self::TooLarge => false,
+        }
+    }
+}
+
+/// Why a datagram did not reach its destination, according to the operating system.
+///
+/// These errors are not authenticated, so they never end a lease or remove a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum TransmitError {
+    /// There is no route to the destination, or no process is listening there.
+    Unreachable,
+    /// An earlier datagram was sent, and the network answered with an ICMP error such as "port unreachable".
+    Undelivered,
+    /// The socket does not support the destination's address family.
+    AddressFamily,
+    /// The datagram is larger than the path allows.
+    TooLarge,
+    /// Any other error.
+    Other,
+}
+
+impl fmt::Display for TransmitError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unreachable => "no route to host, or nothing is listening there",
+            Self::Undelivered => "the network reported an undelivered datagram",
+            Self::AddressFamily => "the socket does not support the address family",
+            Self::TooLarge => "datagram exceeds the path MTU",
+            Self::Other => "the operating system refused to send the datagram",
         })
     }
 }

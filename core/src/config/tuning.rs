@@ -5,6 +5,9 @@ use super::env;
 use super::{ms, secs};
 use crate::base::Duration;
 
+/// How long after startup a node only looks for an existing cluster, before it helps to form a new one.
+pub const BOOTSTRAP_DELAY: Duration = ms(200);
+
 macro_rules! tuning {
     (
         public { $($(#[doc = $doc:literal])+ $field:ident: $name:ident $(<$of:ident>)? = $default:expr,)+ }
@@ -99,8 +102,6 @@ tuning! {
         probe_timeout: Duration = ms(200),
         /// Interval between gossip rounds while there is news, 20 ms to 10 s. Default 200 ms.
         gossip_interval: Duration = ms(200),
-        /// Number of peers that receive the news in each gossip round, 1 to 16. Default 3.
-        gossip_fanout: u8 = 3,
         /// How often the node redials one failed member and one seed address without a live member, 100 ms to
         /// 10 min. Default 10 s.
         heal_interval: Duration = secs(10),
@@ -112,9 +113,6 @@ tuning! {
         tombstone_timeout: Duration = secs(3600),
         /// How long a leaving node waits for its LEAVE to be acknowledged, 0 to 10 s. Default 500 ms.
         leave_timeout: Duration = ms(500),
-        /// How long after startup a node only looks for an existing cluster, before it helps to form a new
-        /// one. 200 ms to 1 min. Default 200 ms.
-        bootstrap_delay: Duration = ms(200),
         /// How long a bootstrap candidate with enough votes waits for the remaining voters, 0 to 1 min.
         /// Default 3 s.
         bootstrap_wait: Duration = secs(3),

@@ -327,7 +327,6 @@ impl Config {
 
         faults.range("probe_timeout", self.tuning.probe_timeout, ms(10), secs(10));
         faults.range("gossip_interval", self.tuning.gossip_interval, ms(20), secs(10));
-        faults.range("gossip_fanout", self.tuning.gossip_fanout, 1, 16);
 
         if let Some(refresh) = self.tuning.refresh_interval {
             faults.range("refresh_interval", refresh, secs(1), Duration::from_secs(86_400));
@@ -361,7 +360,6 @@ impl Config {
             secs(60),
         );
 
-        faults.range("bootstrap_delay", self.tuning.bootstrap_delay, ms(200), secs(60));
         faults.range("bootstrap_wait", self.tuning.bootstrap_wait, ms(0), secs(60));
         faults.range("leave_wait", self.tuning.leave_wait, ms(0), secs(600));
     }

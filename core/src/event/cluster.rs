@@ -308,7 +308,8 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
     },
-    /// A run is still in progress or waiting on this node, even though a later run of the same job is due.
+    /// A run is still in progress or waiting on this node, even though a later run of the same job is due. Or a
+    /// scheduled run has been waiting for the job's lock for a minute, and no replica has begun it.
     #[cfg(feature = "std")]
     #[non_exhaustive]
     RunOverdue {
@@ -318,8 +319,8 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
         due: SystemTime,
     },
-    /// No replica finished these runs, and none will start them unless you ask for it. Several replicas may
-    /// report the same run.
+    /// No replica finished these runs, and none will start them unless you ask for it. The next holder of the job's
+    /// lock reports them.
     #[cfg(feature = "std")]
     #[non_exhaustive]
     RunsMissed {
@@ -504,8 +505,8 @@ impl fmt::Display for ClusterEvent {
             #[cfg(feature = "std")]
             Self::RunOverdue { key, due } => write!(
                 f,
-                "job {key:?} (due {}) has not finished, and its next run is already due; check whether it \
-                 is stuck, and give it a timeout",
+                "job {key:?} (due {}) is overdue; check who holds its lock, and whether the work is stuck and \
+                 needs a timeout",
                 WallTime::from(*due)
             ),
             #[cfg(feature = "std")]

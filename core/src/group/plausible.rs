@@ -78,16 +78,13 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
 pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message: &LockMessage) -> bool {
     let raft = view.raft;
 
-    // A record can come from any earlier group. The bound rises with time, because a record's removal has a
-    // higher number than the record, and must be accepted even if a broken member has sent the highest one.
-    let bound = MAX_CLOCK_BASE.saturating_add(view.locks.wall(view.now).as_unix_micros());
-    let is_plausible_record =
-        |record: &RunRecord| is_plausible_token(raft, record.token.max(record.removal), bound);
+    // The bound rises with time, because each finished run raises `until`. Its record must be accepted even if a
+    // broken member has sent the highest one.
+    let bound = RunRecord::MAX_UNTIL.saturating_add(view.locks.wall(view.now).as_unix_micros());
+    let is_plausible_record = |record: &RunRecord| record.until.as_unix_micros() <= bound;
 
     match message {
-        LockMessage::Reply(LockReply::RunRead { record, .. }) => {
-            record.as_deref().is_none_or(is_plausible_record)
-        }
+        LockMessage::Reply(LockReply::RunRead { state, .. }) => is_plausible_record(&state.record),
         LockMessage::Reply(reply) => reply
             .granted_token()
             .is_none_or(|token| is_plausible_token(raft, token.0, token_base_bound(view, group))),

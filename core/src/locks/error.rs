@@ -1,7 +1,7 @@
 //! Errors of lock requests.
 
 use super::limits::{MAX_CONDITION_BYTES, MAX_CONDITIONS, MAX_QUERIES, MAX_REQUESTS};
-use crate::base::{Duration, NodeId, WallTime};
+use crate::base::{Duration, NodeId};
 use crate::status::BootstrapRefusal;
 
 /// Why a request to acquire, list, revoke or watch a lock failed.
@@ -91,53 +91,6 @@ pub enum LockError {
          {MAX_QUERIES} each)"
     )]
     TooManyRequests,
-    /// This run, or a later one with the same key, has finished.
-    #[error("this run or a later one has already finished")]
-    RunFinished,
-    /// The run is planned for more than 5 s after the cluster time.
-    #[error(
-        "the run is due at {due}, more than 5 s after the cluster time ({now}); wait, or check the clocks"
-    )]
-    RunTooEarly {
-        /// When the run is planned.
-        due: WallTime,
-        /// The cluster time: the median of the voters' wall clocks.
-        now: WallTime,
-    },
-    /// The run would begin later than the caller allows.
-    #[error("the run was due at {due}, more than {max_delay:?} before the cluster time ({now})")]
-    RunTooLate {
-        /// When the run is planned.
-        due: WallTime,
-        /// The cluster time: the median of the voters' wall clocks.
-        now: WallTime,
-        /// The caller's limit.
-        max_delay: Duration,
-    },
-    /// The job's record names a run in the future. Either the voters' clocks are behind now, or they were
-    /// ahead when that run started. In the second case, no run starts before that time, unless the record is
-    /// removed.
-    #[error(
-        "a run due at {finished} is recorded as finished, but the cluster time is only {now}; correct the \
-         voters' clocks if they are behind, or else delete the record with remove_run"
-    )]
-    RunInFuture {
-        /// When the recorded run was planned.
-        finished: WallTime,
-        /// The cluster time: the median of the voters' wall clocks.
-        now: WallTime,
-    },
-    /// The run may have finished already: its job has no record, and the cluster has lost records that old.
-    #[error(
-        "skipped the run due at {due}, which may have finished already: the job has no record, and the \
-         cluster does not know all runs up to {forgotten}; use catch_up if the job is safe to repeat"
-    )]
-    RunForgotten {
-        /// When the run is planned.
-        due: WallTime,
-        /// The time up to which runs may have been forgotten.
-        forgotten: WallTime,
-    },
     /// The cluster does not grant locks yet, because leases from before its start may still be valid. A call
     /// that times out during this grace period fails with this error instead of [`Timeout`](Self::Timeout).
     #[error(
@@ -194,22 +147,28 @@ impl LockError {
     ///
     /// [`LockRequest::wait`]: crate::LockRequest::wait
     pub fn retry_after(&self) -> Option<Duration> {
-        crate::retry_after!(*self, {
-            Self::RunTooEarly { due, now } => Some(due.saturating_since(now)),
+        match *self {
+            // The delay grows with the queue, up to the end of the holder's lease.
+            Self::Held { left, waiting, .. } => {
+                let queue_time = Duration::from_millis(50) * (waiting.min(98) + 1);
+                Some(queue_time.min(left.max(Duration::from_millis(50))))
+            }
+            Self::TooManyWaiters(_) | Self::NotOpen | Self::NoQuorum { .. } => Some(Duration::from_secs(1)),
+            Self::TableFull => Some(Duration::from_secs(5)),
+            Self::TooManyRequests => Some(Duration::from_millis(50)),
+            Self::Timeout | Self::CannotStart(_) => Some(Duration::ZERO),
             Self::Key { .. }
             | Self::Ttl { .. }
             | Self::Metadata { .. }
             | Self::Units { .. }
             | Self::Pattern { .. }
             | Self::FilterTooLarge { .. }
-            | Self::RunFinished
-            | Self::RunTooLate { .. }
-            | Self::RunInFuture { .. }
-            | Self::RunForgotten { .. }
+            | Self::OtherCapacity(_)
+            | Self::NotConfigured
             | Self::Cancelled
             | Self::Leaving
             | Self::UnknownId => None,
-        })
+        }
     }
 }
 

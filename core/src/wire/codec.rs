@@ -5,11 +5,13 @@ use crate::base::{NodeId, RaftId, WallTime, canonical};
 use crate::config::Role;
 use crate::context::BadFrame;
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
 /// A value with exactly one encoding. `docs/design/wire.md` describes the bytes.
-pub(crate) trait Wire: Sized {
+pub trait Wire: Sized {
+    /// Writes the value.
     fn put(&self, out: &mut impl Output);
 
     /// Reads a value. Returns `None` if it is malformed.
@@ -30,6 +32,7 @@ pub(crate) trait Wire: Sized {
         Ok(value)
     }
 
+    /// Returns the encoding.
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.put(&mut bytes);
@@ -45,7 +48,7 @@ pub(crate) trait Wire: Sized {
 }
 
 /// An enum whose variants are numbered by a tag, which can double as a frame type.
-pub(crate) trait Tagged: Sized {
+pub trait Tagged: Sized {
     /// Returns the variant's tag.
     fn tag(&self) -> u8;
 
@@ -57,7 +60,8 @@ pub(crate) trait Tagged: Sized {
 }
 
 /// A sink for encoded bytes. A `Vec` stores them, and a `usize` only counts them.
-pub(crate) trait Output {
+pub trait Output {
+    /// Appends bytes.
     fn bytes(&mut self, bytes: &[u8]);
 }
 
@@ -81,16 +85,18 @@ impl Output for usize {
 /// Fields are encoded in the order listed, and an enum starts with its variant's tag. `field: module` uses
 /// that module's `put` and `read` instead of those of the field's type. Fields after a semicolon are packed
 /// into one byte of flags.
-macro_rules! wire {
+#[doc(hidden)]
+#[macro_export]
+macro_rules! derive_wire {
     (struct $name:ident { $($field:tt $(: $codec:ident)?),+ $(,)? }) => {
-        impl $crate::wire::Wire for $name {
-            fn put(&self, out: &mut impl $crate::wire::Output) {
-                $($crate::wire::wire!(put &self.$field, out $(, $codec)?);)+
+        impl $crate::internal::Wire for $name {
+            fn put(&self, out: &mut impl $crate::internal::Output) {
+                $($crate::internal::wire!(put &self.$field, out $(, $codec)?);)+
             }
 
             #[inline]
-            fn read(reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
-                Some(Self { $($field: $crate::wire::wire!(read reader $(, $codec)?)),+ })
+            fn read(reader: &mut $crate::internal::Reader<'_>) -> Option<Self> {
+                Some(Self { $($field: $crate::internal::wire!(read reader $(, $codec)?)),+ })
             }
         }
     };
@@ -98,29 +104,29 @@ macro_rules! wire {
         $({ $($field:ident $(: $codec:ident)?),+ $(; $($flag:ident),+)? $(,)? })?
         $(($value:ident $(: $value_codec:ident)?))?),+ $(,)? }) => {
         #[allow(unused_variables, reason = "an enum can have no fields")]
-        impl $crate::wire::Tagged for $name {
+        impl $crate::internal::Tagged for $name {
             fn tag(&self) -> u8 {
                 match self {
                     $(Self::$variant { .. } => $tag,)+
                 }
             }
 
-            fn put_fields(&self, out: &mut impl $crate::wire::Output) {
+            fn put_fields(&self, out: &mut impl $crate::internal::Output) {
                 match self {
                     $(Self::$variant $({ $($field),+ $(, $($flag),+)? })? $(($value))? => {
-                        $($($crate::wire::wire!(put $field, out $(, $codec)?);)+
-                        $($crate::wire::put_flags([$(*$flag),+], out);)?)?
-                        $($crate::wire::wire!(put $value, out $(, $value_codec)?);)?
+                        $($($crate::internal::wire!(put $field, out $(, $codec)?);)+
+                        $($crate::internal::put_flags([$(*$flag),+], out);)?)?
+                        $($crate::internal::wire!(put $value, out $(, $value_codec)?);)?
                     })+
                 }
             }
 
-            fn read_fields(tag: u8, reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
+            fn read_fields(tag: u8, reader: &mut $crate::internal::Reader<'_>) -> Option<Self> {
                 match tag {
                     $($tag => {
-                        $($(let $field = $crate::wire::wire!(read reader $(, $codec)?);)+
-                        $(let [$($flag),+] = $crate::wire::read_flags(reader)?;)?)?
-                        $(let $value = $crate::wire::wire!(read reader $(, $value_codec)?);)?
+                        $($(let $field = $crate::internal::wire!(read reader $(, $codec)?);)+
+                        $(let [$($flag),+] = $crate::internal::read_flags(reader)?;)?)?
+                        $(let $value = $crate::internal::wire!(read reader $(, $value_codec)?);)?
                         Some(Self::$variant $({ $($field),+ $(, $($flag),+)? })? $(($value))?)
                     })+
                     _ => None,
@@ -128,26 +134,26 @@ macro_rules! wire {
             }
         }
 
-        impl $crate::wire::Wire for $name {
-            fn put(&self, out: &mut impl $crate::wire::Output) {
-                out.bytes(&[$crate::wire::Tagged::tag(self)]);
-                $crate::wire::Tagged::put_fields(self, out);
+        impl $crate::internal::Wire for $name {
+            fn put(&self, out: &mut impl $crate::internal::Output) {
+                out.bytes(&[$crate::internal::Tagged::tag(self)]);
+                $crate::internal::Tagged::put_fields(self, out);
             }
 
-            fn read(reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
+            fn read(reader: &mut $crate::internal::Reader<'_>) -> Option<Self> {
                 let tag = reader.u8()?;
-                $crate::wire::Tagged::read_fields(tag, reader)
+                $crate::internal::Tagged::read_fields(tag, reader)
             }
         }
     };
-    (put $value:expr, $out:ident) => { $crate::wire::Wire::put($value, $out) };
+    (put $value:expr, $out:ident) => { $crate::internal::Wire::put($value, $out) };
     (put $value:expr, $out:ident, $codec:ident) => { $codec::put($value, $out) };
-    (read $reader:ident) => { $crate::wire::Wire::read($reader)? };
+    (read $reader:ident) => { $crate::internal::Wire::read($reader)? };
     (read $reader:ident, $codec:ident) => { $codec::read($reader)? };
 }
 
 /// Packs up to eight flags into one byte, starting at the lowest bit.
-pub(crate) fn put_flags<const N: usize>(flags: [bool; N], out: &mut impl Output) {
+pub fn put_flags<const N: usize>(flags: [bool; N], out: &mut impl Output) {
     let bits = flags
         .iter()
         .rev()
@@ -156,7 +162,7 @@ pub(crate) fn put_flags<const N: usize>(flags: [bool; N], out: &mut impl Output)
 }
 
 /// Reads a byte of flags. Returns `None` if an unknown bit is set.
-pub(crate) fn read_flags<const N: usize>(reader: &mut Reader<'_>) -> Option<[bool; N]> {
+pub fn read_flags<const N: usize>(reader: &mut Reader<'_>) -> Option<[bool; N]> {
     let bits = reader.u8()?;
     if u32::from(bits) >> N != 0 {
         return None;
@@ -169,7 +175,7 @@ pub(crate) fn known_flags<const N: usize>(bits: u8) -> [bool; N] {
     core::array::from_fn(|bit| bits >> bit & 1 != 0)
 }
 
-pub(crate) use wire;
+pub use derive_wire as wire;
 
 /// The codec for terms, indexes, sequence numbers and the like.
 pub(crate) mod number {
@@ -285,6 +291,47 @@ impl<T: Wire> Wire for Option<T> {
         }
         T::read(reader).map(Some)
     }
+}
+
+/// A 16-bit length, followed by UTF-8. The writer keeps it short enough.
+impl Wire for String {
+    fn put(&self, out: &mut impl Output) {
+        debug_assert!(self.len() <= usize::from(u16::MAX));
+        (self.len() as u16).put(out);
+        out.bytes(self.as_bytes());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(core::str::from_utf8(reader.long_bytes()?).ok()?.into())
+    }
+}
+
+/// A 32-bit count, followed by the values.
+impl<T: Wire> Wire for Vec<T> {
+    fn put(&self, out: &mut impl Output) {
+        (self.len() as u32).put(out);
+        for value in self {
+            value.put(out);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        (0..reader.u32()?).map(|_| T::read(reader)).collect()
+    }
+}
+
+/// Returns the first values, as many as fit into `room` bytes together with their count.
+pub fn fitting<T: Wire>(values: impl IntoIterator<Item = T>, room: usize) -> Vec<T> {
+    let mut taken = Vec::new();
+    let mut len = taken.wire_len();
+    for value in values {
+        len += value.wire_len();
+        if len > room {
+            break;
+        }
+        taken.push(value);
+    }
+    taken
 }
 
 impl<T: Wire> Wire for Box<T> {

@@ -4,10 +4,11 @@ use crate::base::NodeId;
 
 /// A cursor over received bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reader<'a>(&'a [u8]);
+pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub(crate) const fn new(bytes: &'a [u8]) -> Self {
+    /// Starts reading at the first byte.
+    pub const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
@@ -23,8 +24,9 @@ impl<'a> Reader<'a> {
         self.take(N)?.try_into().ok()
     }
 
+    /// Reads one byte.
     #[inline]
-    pub(crate) fn u8(&mut self) -> Option<u8> {
+    pub fn u8(&mut self) -> Option<u8> {
         self.array().map(u8::from_be_bytes)
     }
 

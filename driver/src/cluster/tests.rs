@@ -1,9 +1,9 @@
 //! Tests of the calls from the application to the driver.
 
 use super::Call;
+use crate::command::{Command, Handle};
+use crate::delivery::slot::{OpKey, Wake};
 use crate::io::SteadyClock;
-use crate::shared::command::{Command, Handle};
-use crate::shared::slot::{OpKey, Wake};
 use crate::shared::{Shared, View};
 use crate::sync::{Mutex, lock};
 use quorate_core::Instant;

@@ -1,7 +1,7 @@
 //! Tracks the elections that this node takes part in, for its log and its metrics.
 
 use crate::cluster::Cluster;
-use crate::locking::Lease;
+use crate::lease::Lease;
 use crate::log::LOCKS;
 use crate::shared::Extension;
 use crate::sync::{AtomicU64, Mutex, Ordering, lock};

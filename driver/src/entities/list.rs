@@ -2,9 +2,9 @@
 
 use crate::cluster::Cluster;
 use crate::error::MessageError;
-use crate::mailbox::overview::{MAX_ROWS, Query, Row, TOPIC};
-use bytes::Bytes;
-use futures_util::future::join_all;
+use crate::mailbox::overview::{MAX_ROWS, Row};
+use crate::queries::Query;
+use futures_util::StreamExt as _;
 use quorate_core::{Duration, NodeId};
 use std::cmp::Reverse;
 
@@ -78,34 +78,31 @@ impl Cluster {
             )));
         }
 
-        let topic = Bytes::copy_from_slice(topic.unwrap_or_default().as_bytes());
-        let query = Query { limit, topic }.encode();
+        // No topic has more than 255 bytes, so a longer name matches none even if it is cut.
+        let topic = topic.unwrap_or_default();
+        let query = Query::Entities {
+            limit: limit as u16,
+            topic: topic[..topic.floor_char_boundary(300)].into(),
+        };
+        let mut answers = self.ask_each::<Vec<Row>>(self.everyone(), &query, self.config().message_timeout);
 
-        let mut replicas: Vec<_> = self.members().iter().map(|member| member.id).collect();
-        replicas.push(self.id());
-        let lists = self.raw_topic(Bytes::from_static(TOPIC));
-        let replies = join_all(replicas.iter().map(|&replica| lists.request(replica, &query))).await;
-
-        // Merge the lists one at a time, keeping only the highest-ranking rows.
+        // Keep only the highest-ranking rows.
         let mut rows = Vec::new();
         let mut unanswered = Vec::new();
-        for (replica, reply) in replicas.into_iter().zip(replies) {
-            match reply.and_then(decode_list) {
+        while let Some((replica, answer)) = answers.next().await {
+            match answer {
                 Ok(list) => rows.extend(list.into_iter().map(|row| (replica, row))),
                 Err(error) => unanswered.push((replica, error)),
             }
-            rows.sort_by_key(|(_, row)| Reverse(row.rank()));
+            rows.sort_by_key(|(replica, row)| (Reverse(row.rank()), *replica));
             rows.truncate(limit);
         }
 
+        unanswered.sort_by_key(|&(replica, _)| replica);
         let rows = rows
             .iter()
             .map(|(replica, row)| EntityRow::new(*replica, row))
             .collect();
         Ok(EntityList { rows, unanswered })
     }
-}
-
-fn decode_list(reply: Bytes) -> Result<Vec<Row>, MessageError> {
-    Row::decode_all(reply).ok_or_else(|| MessageError::BadReply("malformed entity list".into()))
 }

@@ -3,7 +3,7 @@
 //! The table decides when an instance has to end, but does not run it. An instance's time limits are paused
 //! while its shard is suspended.
 
-use crate::locking::Lease;
+use crate::lease::Lease;
 use crate::mailbox::Mailbox;
 use futures_util::future::AbortHandle;
 use quorate_core::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! An application task that runs entity instances.
 
 use crate::cluster::Cluster;
-use crate::shared::coop::TimeSlice;
+use crate::coop::TimeSlice;
 use crate::shared::watchdog::{Monitor, Subject};
 use crate::sync::{AtomicUsize, Ordering};
 use std::future::poll_fn;

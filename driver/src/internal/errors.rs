@@ -1,6 +1,6 @@
 //! Converts the core's errors to those of the public API.
 
-use crate::{LockError, MessageError};
+use crate::error::{LockError, MessageError};
 use quorate_core::LockError as Refusal;
 use quorate_core::{DeliveryError, SendRefusal};
 
@@ -35,11 +35,6 @@ impl From<Refusal> for LockError {
             | Refusal::Units { .. }
             | Refusal::Pattern { .. }
             | Refusal::FilterTooLarge { .. }
-            | Refusal::RunTooEarly { .. }
-            | Refusal::RunTooLate { .. }
-            | Refusal::RunInFuture { .. }
-            | Refusal::RunForgotten { .. }
-            | Refusal::RunFinished
             | Refusal::Cancelled
             | Refusal::UnknownId => Self::Invalid(refusal.to_string()),
         }

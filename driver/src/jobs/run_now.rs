@@ -1,10 +1,11 @@
 //! Asks the replicas that schedule a job to perform a run now.
 
 use super::Job;
-use super::requests::{Verdict, Wanted, topic_of};
+use super::inbox::Verdict;
 use crate::error::{LockError, MessageError};
-use crate::locking::runs::time;
-use quorate_core::{Duration, NodeId};
+use crate::queries::Query;
+use crate::time::reported;
+use quorate_core::{Duration, NodeId, WallTime};
 use std::time::SystemTime;
 
 /// Why [`Job::run_now`] or [`Job::run_extra`] did not end with a successful run.
@@ -93,7 +94,7 @@ impl<S> Job<S> {
     /// # }
     /// ```
     pub async fn run_now(&self) -> Result<Option<SystemTime>, RunNowError> {
-        self.request(Wanted::Latest).await
+        self.request(None).await
     }
 
     /// Like [`run_now`](Job::run_now), but requests an extra run, whose `due` is the time of this call. Returns
@@ -110,20 +111,19 @@ impl<S> Job<S> {
     /// The same as for [`run_now`](Job::run_now).
     pub async fn run_extra(&self) -> Result<SystemTime, RunNowError> {
         let due = self.cluster.handle.shared.wall();
-        self.request(Wanted::Extra(due)).await?;
-        Ok(time(due))
+        self.request(Some(due)).await?;
+        Ok(reported(due))
     }
 
-    /// Asks one member after another, until one takes the request.
-    async fn request(&self, wanted: Wanted) -> Result<Option<SystemTime>, RunNowError> {
-        let key = &self.lock.request.key;
-        let topic = self.cluster.raw_topic(topic_of(key)).timeout(Duration::MAX);
-        let request = wanted.encode(key);
+    /// Asks one member after another, until one takes the request. `extra` is the `due` of an extra run.
+    async fn request(&self, extra: Option<WallTime>) -> Result<Option<SystemTime>, RunNowError> {
+        let key = self.lock.request.key.clone();
+        let query = Query::Run { key, extra };
 
         let mut problem = RunNowError::NotScheduled;
         for Replica { id, host } in self.replicas().await? {
-            let verdict = match topic.request(id, &request).await {
-                Ok(reply) => Verdict::decode(reply).unwrap_or(Verdict::Interrupted),
+            let verdict = match self.cluster.ask(id, &query, Duration::MAX).await {
+                Ok(verdict) => verdict,
                 Err(MessageError::NotServed | MessageError::UnknownMember(_)) => continue,
                 Err(error) if error.may_have_run() => Verdict::Interrupted,
                 Err(error) => {
@@ -133,7 +133,7 @@ impl<S> Job<S> {
             };
 
             return match verdict {
-                Verdict::Succeeded(due) => Ok(Some(time(due))),
+                Verdict::Succeeded(due) => Ok(Some(reported(due))),
                 Verdict::NotNeeded => Ok(None),
                 Verdict::Failed(error) => Err(RunNowError::Failed { host, error }),
                 // The next replica is not asked, because the run may be what killed this one.

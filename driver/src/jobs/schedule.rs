@@ -3,6 +3,8 @@
 #[cfg(feature = "cron")]
 mod cron;
 
+use super::step::Timetable;
+use crate::time::{micros, system_time};
 use quorate_core::{Duration, WallTime};
 use std::time::SystemTime;
 
@@ -16,7 +18,7 @@ use std::time::SystemTime;
 #[derive(Clone, Debug)]
 pub struct Schedule(Kind);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 enum Kind {
     Period(Duration),
     #[cfg(feature = "cron")]
@@ -64,30 +66,8 @@ impl Schedule {
         self.after(time.into()).and_then(system_time)
     }
 
-    /// Returns the time of the first run after `time`.
-    pub(crate) fn after(&self, time: WallTime) -> Option<WallTime> {
-        match &self.0 {
-            Kind::Period(period) => {
-                let latest = self.latest(time)?.as_unix_micros();
-                let next = latest.checked_add(micros(*period))?;
-                Some(WallTime::from_unix_micros(next))
-            }
-            #[cfg(feature = "cron")]
-            Kind::Cron(cron) => cron.after(time),
-        }
-    }
-
-    /// Returns the time of the last run at or before `time`.
-    pub(crate) fn latest(&self, time: WallTime) -> Option<WallTime> {
-        match &self.0 {
-            Kind::Period(period) => {
-                let time = time.as_unix_micros();
-                let into_period = time.checked_rem(micros(*period))?;
-                Some(WallTime::from_unix_micros(time - into_period))
-            }
-            #[cfg(feature = "cron")]
-            Kind::Cron(cron) => cron.latest(time),
-        }
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.0 == other.0
     }
 
     /// Returns the period, or `None` for a cron schedule.
@@ -100,23 +80,30 @@ impl Schedule {
     }
 }
 
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
+impl Timetable for Schedule {
+    fn after(&self, time: WallTime) -> Option<WallTime> {
+        match &self.0 {
+            Kind::Period(period) => {
+                let latest = self.latest(time)?.as_unix_micros();
+                let next = latest.checked_add(micros(*period))?;
+                Some(WallTime::from_unix_micros(next))
+            }
+            #[cfg(feature = "cron")]
+            Kind::Cron(cron) => cron.after(time),
+        }
+    }
 
-/// Converts a time for the application. Returns `None` if the system cannot represent it.
-pub(crate) fn system_time(time: WallTime) -> Option<SystemTime> {
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(time.as_unix_micros()))
-}
-
-/// Returns the time that is `span` before `time`, but not before 1970.
-pub(crate) fn before(time: WallTime, span: Duration) -> WallTime {
-    WallTime::from_unix_micros(time.as_unix_micros().saturating_sub(micros(span)))
-}
-
-/// Returns the time that is `span` after `time`.
-pub(crate) fn later(time: WallTime, span: Duration) -> WallTime {
-    WallTime::from_unix_micros(time.as_unix_micros().saturating_add(micros(span)))
+    fn latest(&self, time: WallTime) -> Option<WallTime> {
+        match &self.0 {
+            Kind::Period(period) => {
+                let time = time.as_unix_micros();
+                let into_period = time.checked_rem(micros(*period))?;
+                Some(WallTime::from_unix_micros(time - into_period))
+            }
+            #[cfg(feature = "cron")]
+            Kind::Cron(cron) => cron.latest(time),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use super::{Lease, LockBuilder, LockGuard, lock_key};
 use crate::cluster::Cluster;
+use crate::concurrent::{first_of, unless};
 use crate::error::{LockError, WorkError};
-use crate::shared::concurrent::{first_of, unless};
 use crate::shared::work::Work;
 use futures_util::future::{FutureExt as _, join_all};
 use futures_util::stream::{FuturesOrdered, FuturesUnordered, StreamExt as _};

@@ -3,9 +3,9 @@
 use super::query::Query;
 use super::{LockInfo, lock_key};
 use crate::cluster::{Call, Cluster};
+use crate::command::{Command, LockCommand, Origin};
+use crate::delivery::slot::Wake;
 use crate::error::{Closed, LockError};
-use crate::shared::command::{Command, LockCommand, Origin};
-use crate::shared::slot::Wake;
 use futures_core::Stream;
 use quorate_core::LockKey;
 use std::future::poll_fn;

@@ -7,11 +7,11 @@ mod tests;
 
 use super::MailboxEvent;
 use super::activity::{GaveUp, NamedCounts};
-use super::ledger::{CallResult, Ledger, QueueId, Warning};
+use super::ledger::{Ledger, QueueId, Warning};
 use super::load::{HolderLoad, Limit, MAILBOXES};
-use super::overview::{self, Query, Row};
+use super::overview::Row;
 use super::queue::{Address, Queue, ReaderId, TopicQueue, cost};
-use crate::locking::Lease;
+use crate::lease::Lease;
 use crate::shared::work::Work;
 use bytes::Bytes;
 use holder::{Holder, Inboxes, Named, Opened};
@@ -71,7 +71,6 @@ pub(super) struct Routes {
     /// The size of a full inbox, which is also the size of a sender's window for one topic.
     mailbox_bytes: usize,
     message_queue_size: usize,
-    max_message_size: usize,
 
     queues: BTreeMap<QueueId, Box<Queue>>,
     last_id: QueueId,
@@ -98,7 +97,6 @@ impl Routes {
             node,
             mailbox_bytes,
             message_queue_size: config.tuning.message_queue_size,
-            max_message_size: config.max_message_size,
             queues: BTreeMap::new(),
             last_id: QueueId::default(),
             topics: BTreeMap::new(),
@@ -242,12 +240,6 @@ impl Routes {
 
     /// Puts a message into its mailbox, or refuses it. `members` is the number of other members.
     pub(super) fn deliver(&mut self, now: Instant, members: usize, message: Message) {
-        if message.topic == overview::TOPIC {
-            let result = self.overview(now, message.payload);
-            self.ledger.answer(message.reply_to, result);
-            return;
-        }
-
         let admitted = if message.key.is_empty() {
             self.admit_to_topic(members, &message).map_err(Refusal::Error)
         } else {
@@ -406,14 +398,10 @@ impl Routes {
     }
 
     /// Answers a [`Query`] with the encoded list of the highest-ranking named mailboxes.
-    fn overview(&self, now: Instant, payload: Bytes) -> CallResult {
-        let Some(query) = Query::decode(payload) else {
-            return Err(DeliveryError::BadRequest("malformed entity query".into()));
-        };
-
+    pub(super) fn overview(&self, now: Instant, limit: usize, topic: &str) -> Vec<Row> {
         let mut rows = Vec::new();
         for named in self.holders.values().filter_map(Holder::named) {
-            if !query.topic.is_empty() && named.topic != query.topic {
+            if !topic.is_empty() && named.topic != topic {
                 continue;
             }
 
@@ -422,13 +410,13 @@ impl Routes {
             }
 
             // Trim along the way, so that the list never holds a row for every mailbox of the node.
-            if rows.len() > 2 * query.limit {
-                keep_highest(&mut rows, query.limit);
+            if rows.len() > 2 * limit {
+                keep_highest(&mut rows, limit);
             }
         }
 
-        keep_highest(&mut rows, query.limit);
-        Ok(Row::encode_all(&rows, self.max_message_size))
+        keep_highest(&mut rows, limit);
+        rows
     }
 
     // Cancellation and timers.

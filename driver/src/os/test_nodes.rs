@@ -3,7 +3,7 @@
 use super::{Udp, prepare};
 use crate::cluster::Cluster;
 use crate::error::StartError;
-use crate::runtime::Setup;
+use crate::setup::Setup;
 use quorate_core::{Config, Locks, Role, SecretKey};
 use quorate_witness::Memory;
 
@@ -41,9 +41,8 @@ pub async fn start_test_nodes(
             None => Vec::new(),
         };
 
-        // The whole cluster ends with the test's runtime, so leaving would only delay the end of the test.
         let (mut setup, udp) = prepare(config)?;
-        setup.leaves_with_runtime = false;
+        setup.is_test_node = true;
         nodes.push(launch(setup.witness(witness.clone()), udp)?);
     }
 

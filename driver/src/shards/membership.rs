@@ -4,9 +4,9 @@ use super::ShardSet;
 use super::planner::Planner;
 use super::replicas::{ReplicaInfo, Stage};
 use super::running::{Running, StopReason};
+use crate::concurrent::{first_of, unless};
 use crate::error::LockError;
 use crate::locking::LockGuard;
-use crate::shared::concurrent::{first_of, unless};
 use quorate_core::{Duration, Instant};
 use std::future::pending;
 

@@ -5,10 +5,10 @@ use super::steps::ShardLock;
 use super::{ENTITIES_PREFIX, MAX_COUNT, for_each_lock};
 use crate::cluster::Cluster;
 use crate::error::LockError;
-use crate::health::failures::Failures;
+use crate::failures::Failures;
+use crate::failures::report::Group;
+use crate::failures::retries::Scope;
 use crate::locking::{LockInfo, LockRow};
-use crate::shared::retries::Scope;
-use crate::shared::retries::report::Group;
 use quorate_core::{LockFilter, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,7 +64,7 @@ impl Cluster {
                 asked.extend(ids.filter(|&id| self.is_alive(id)));
             }
         }
-        let mut reports = self.collect_reports(asked.iter().copied()).await;
+        let mut reports = self.collect_reports(asked.iter().copied().collect()).await;
         let mut answered = asked;
         for (id, _) in &reports.unanswered {
             answered.remove(id);

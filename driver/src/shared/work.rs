@@ -1,7 +1,7 @@
 //! Tracks the work that runs under locks, so that a shutdown can let it finish before the node leaves.
 
 use super::Shared;
-use super::concurrent::unless;
+use crate::concurrent::unless;
 use crate::error::{Closed, WorkError};
 use crate::sync::{Mutex, lock};
 use quorate_core::{Duration, Instant};

@@ -12,8 +12,8 @@ mod runtime;
 mod scheduler;
 mod service;
 
-use crate::locks::{RunOutcome, RunPlan};
-use crate::shared::command::COMMAND_QUEUE;
+use crate::command::COMMAND_QUEUE;
+use crate::locks::{RunGuard, RunOutcome, RunPlan};
 use crate::{Closed, Cluster, Inbox, Lease, LockGuard, Subscribers};
 use futures_lite::future::poll_once;
 use futures_util::future::{join, join_all};
@@ -214,15 +214,15 @@ fn release_wakes_those_who_watch_the_lease() {
 
 /// Lets two threads work under a guard's lock while `end` gives the guard up, and checks that a rival gets
 /// the lock as soon as both have finished, and no sooner.
-async fn expect_handover<F>(cluster: &Cluster, guard: LockGuard, end: impl FnOnce(LockGuard) -> F)
+async fn expect_handover<G, F>(cluster: &Cluster, lease: Lease, guard: G, end: impl FnOnce(G) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let rival = cluster.lock(guard.key());
+    let rival = cluster.lock(lease.key());
 
     // The longer spin outlasts a handover, and the shorter one races with the guard.
     let (sender, finished) = async_channel::bounded(2);
-    for lease in [guard.lease(), Lease::clone(&guard)] {
+    for lease in [lease.clone(), lease] {
         let sender = sender.clone();
         spawn(async move {
             spin(if random(4) == 0 { 400 } else { 20 });
@@ -243,7 +243,7 @@ fn last_lease_hands_its_lock_over_after_a_drop() {
     explore(FOCUSED_RUNS, || async {
         let cluster = Node::start().cluster;
         let guard = cluster.lock("lock").acquire().await.unwrap();
-        expect_handover(&cluster, guard, |guard| async move { drop(guard) }).await;
+        expect_handover(&cluster, guard.lease(), guard, |guard| async move { drop(guard) }).await;
     });
 }
 
@@ -253,7 +253,7 @@ fn last_lease_hands_its_lock_over_after_a_release() {
         let cluster = Node::start().cluster;
         let guard = cluster.lock("lock").acquire().await.unwrap();
         let release = |guard: LockGuard| async move { guard.release().await.unwrap() };
-        expect_handover(&cluster, guard, release).await;
+        expect_handover(&cluster, guard.lease(), guard, release).await;
     });
 }
 
@@ -265,7 +265,7 @@ fn last_lease_hands_its_lock_over_after_a_cancelled_release() {
         let cancel = |guard: LockGuard| async move {
             poll_once(guard.release()).await;
         };
-        expect_handover(&cluster, guard, cancel).await;
+        expect_handover(&cluster, guard.lease(), guard, cancel).await;
     });
 }
 
@@ -276,8 +276,8 @@ fn last_lease_hands_its_lock_over_after_a_finished_run() {
         let plan = RunPlan::At(cluster.system_time());
         let (guard, _) = cluster.job("job").begin_run(plan).await.unwrap().unwrap();
 
-        let finish = |guard: LockGuard| async move { guard.finish_run(RunOutcome::Succeeded).await.unwrap() };
-        expect_handover(&cluster, guard, finish).await;
+        let finish = |guard: RunGuard| async move { guard.finish_run(RunOutcome::Succeeded).await.unwrap() };
+        expect_handover(&cluster, guard.lease(), guard, finish).await;
 
         let repeated = cluster.job("job").begin_run(plan).await.unwrap();
         assert!(repeated.is_none(), "the run was not recorded");

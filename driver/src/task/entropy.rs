@@ -1,16 +1,13 @@
 //! Supplies the node with fresh randomness, so that a memory dump does not reveal the keys of old sessions.
 
 use crate::log::CLUSTER;
+use crate::setup::EntropySource;
 use quorate_core::{Duration, Instant, Node};
-use std::io;
 use tracing::warn;
 use zeroize::Zeroizing;
 
 /// A stray copy of the key generator's state predicts handshakes for at most this long.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Fills a buffer with secret random bytes.
-pub(super) type EntropySource = fn(&mut [u8]) -> io::Result<()>;
 
 /// A source of randomness, and when to use it next.
 pub(super) struct Entropy {

@@ -4,8 +4,8 @@
 //! handled after the reload could overwrite the fresh state, and the lost messages would never correct it. So a
 //! loss is reported again once its sender's older messages have been handled.
 
+use crate::delivery::event_queue::Loss;
 use crate::mailbox::Mailboxes;
-use crate::shared::event_queue::Loss;
 use quorate_core::{ClusterEvent, Duration, Instant, NodeId, ReplyTo};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;

@@ -4,13 +4,15 @@ mod lender;
 mod log;
 
 use super::Node;
+use super::locks::LockCalls;
+use super::queries::Answerer;
+use crate::command::Outcome;
+use crate::delivery::slot::{OpKey, Writer as SlotWriter};
 use crate::error::MessageError;
+use crate::mailbox::unread::{Unread, Values};
 use crate::mailbox::{Mailboxes, Output};
+use crate::queries::Query;
 use crate::shared::Shared;
-use crate::shared::command::Outcome;
-use crate::shared::retries::report::{self, Report};
-use crate::shared::slot::{OpKey, Writer as SlotWriter};
-use crate::shared::unread::{Unread, Values};
 use bytes::Bytes;
 use lender::Lender;
 use quorate_core::internal::{Pressure, RisingMap};
@@ -287,7 +289,7 @@ impl Messages {
         node: &mut Node,
         now: Instant,
         members: impl Fn() -> usize,
-        failures: impl Fn() -> Report,
+        locks: &LockCalls,
     ) -> bool {
         for _ in 0..BATCHES {
             let batch = std::iter::from_fn(|| node.poll_message(now)).take(BATCH);
@@ -296,12 +298,16 @@ impl Messages {
                 return false;
             }
 
+            let answerer = Answerer {
+                shared: &self.shared,
+                mailboxes: &self.mailboxes,
+                locks,
+            };
             for query in self
                 .received
-                .extract_if(.., |message| message.topic == report::TOPIC)
+                .extract_if(.., |message| Query::is_topic(&message.topic))
             {
-                let report = failures().encode(node.config().max_message_size);
-                node.answer(now, query.reply_to, Ok(report));
+                answerer.answer(node, now, &query);
             }
 
             self.mailboxes.deliver(now, members(), self.received.drain(..));

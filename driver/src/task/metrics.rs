@@ -3,7 +3,8 @@
 use super::Driver;
 use crate::health::obstacle_of;
 use crate::io::Io;
-use quorate_core::{ConsensusProblem, Instant, LockMode, Stats, Status};
+use crate::jobs::last_run_in;
+use quorate_core::{ConsensusProblem, Instant, LockMode, Stats, Status, WallTime};
 
 /// Maximum number of jobs in the statistics. Each is a time series in a monitoring system.
 const MAX_JOBS: usize = 256;
@@ -23,13 +24,15 @@ impl<I: Io> Driver<I> {
         }
 
         // Report each job's last success in Unix seconds, or 0 if it has none.
-        let records = self.node.local_runs(MAX_JOBS);
-        stats.job_successes = records
-            .into_iter()
-            .map(|(key, record)| {
-                let time = record.success.map(|success| success.ended.unwrap_or(success.due));
-                let seconds = time.map_or(0, |time| time.as_unix_micros() / 1_000_000);
-                (String::from(&*key), seconds)
+        let last_runs = self
+            .node
+            .local_runs()
+            .filter_map(|(key, record)| Some((key, last_run_in(&record)?)));
+        stats.job_successes = last_runs
+            .take(MAX_JOBS)
+            .map(|(key, run)| {
+                let time = run.last_success.map(WallTime::from).unwrap_or_default();
+                (String::from(&*key), time.as_unix_micros() / 1_000_000)
             })
             .collect();
 

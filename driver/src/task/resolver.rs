@@ -1,7 +1,7 @@
 //! Name resolutions in progress.
 
+use crate::concurrent::CatchPanic;
 use crate::io::ResolveFuture;
-use crate::shared::concurrent::CatchPanic;
 use quorate_core::{Duration, Instant, Node, ResolveId};
 use std::io;
 use std::net::{IpAddr, SocketAddr};

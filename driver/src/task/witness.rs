@@ -1,7 +1,7 @@
 //! Makes the node's calls to its witness, one at a time.
 
 use super::Node;
-use crate::shared::concurrent::CatchPanic;
+use crate::concurrent::CatchPanic;
 use quorate_core::{Instant, WitnessAnswer, WitnessCall, WitnessCallId};
 use quorate_witness::{AnyWitness, Witness as _};
 use std::net::SocketAddr;
@@ -69,7 +69,7 @@ fn reachable_addrs(bound: SocketAddr, witness: &AnyWitness) -> Vec<SocketAddr> {
 
     #[cfg(feature = "os")]
     let ips = {
-        let server = crate::shared::concurrent::catch_panic(|| witness.server());
+        let server = crate::concurrent::catch_panic(|| witness.server());
         crate::os::local_ips(bound.ip(), server.unwrap_or(None))
     };
     #[cfg(not(feature = "os"))]

@@ -2,8 +2,8 @@
 
 use super::Format;
 use crate::cluster::Call;
+use crate::command::Outcome;
 use crate::error::MessageError;
-use crate::shared::command::Outcome;
 use futures_core::Stream;
 use quorate_core::NodeId;
 use std::fmt;

@@ -2,9 +2,9 @@
 
 use super::{SharedLookup, Topic};
 use crate::cluster::Cluster;
+use crate::concurrent::unless;
 use crate::error::{LockError, MessageError};
-use crate::shared::concurrent::unless;
-use crate::shared::unread::Values;
+use crate::mailbox::unread::Values;
 use crate::sync::{Event, Mutex, lock};
 use bytes::Bytes;
 use quorate_core::internal::Backoff;

@@ -1,12 +1,12 @@
 //! Runs the handlers of a topic.
 
 use super::{Format, Topic};
+use crate::concurrent::{Tasks, catch_panic, unless};
+use crate::coop::TimeSlice;
 use crate::error::WorkError;
+use crate::failures::loops::LoopKind;
 use crate::mailbox::{Mailbox, Responder};
 use crate::shared::Extension;
-use crate::shared::concurrent::{Tasks, catch_panic, unless};
-use crate::shared::coop::TimeSlice;
-use crate::shared::loops::LoopKind;
 use crate::shared::work::end_of_loop;
 use crate::sync::{AtomicU64, Ordering};
 use futures_util::stream::StreamExt as _;

@@ -1,10 +1,10 @@
 //! The sending end of subscriptions.
 
 use super::{Format, Reply};
-use crate::locking::Lease;
+use crate::coop::StreamBudget;
+use crate::lease::Lease;
 use crate::log::MESSAGES;
 use crate::mailbox::{Departures, Mailbox};
-use crate::shared::coop::StreamBudget;
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Instant, ReplyTo, SubscriberSetId};
 use std::fmt;

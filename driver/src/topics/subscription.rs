@@ -2,9 +2,9 @@
 
 use super::{Format, Topic};
 use crate::cluster::Cluster;
+use crate::coop::StreamBudget;
 use crate::error::{MessageError, RequestError};
-use crate::shared::coop::StreamBudget;
-use crate::shared::unread::Values;
+use crate::mailbox::unread::Values;
 use bytes::Bytes;
 use futures_core::Stream;
 use std::fmt;

@@ -141,9 +141,6 @@ impl Tuner<'_> {
         self.for_all("leave_timeout", |config, random| {
             config.tuning.leave_timeout = random.millis(200, 900);
         });
-        self.for_all("bootstrap_delay", |config, random| {
-            config.tuning.bootstrap_delay = random.scaled_millis(200, 2_000);
-        });
     }
 
     fn tune_limits(&mut self) {
@@ -157,9 +154,6 @@ impl Tuner<'_> {
 
         self.for_each("max_sessions", |config, _| config.tuning.max_sessions = 64);
         self.for_each("max_tombstones", |config, _| config.tuning.max_tombstones = 512);
-        self.for_each("gossip_fanout", |config, random| {
-            config.tuning.gossip_fanout = random.choose(&[1, 2, 8]);
-        });
         self.for_each("dials_per_second", |config, random| {
             config.tuning.dials_per_second = random.scale(20, 1_000) as u32;
         });

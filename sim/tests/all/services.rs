@@ -462,11 +462,19 @@ async fn report(due: SystemTime, _lease: Lease) -> std::io::Result<()> {
 }
 
 #[test]
-fn job_of_lock_guide_passes() {
+fn job_of_guide_begins_with_its_next_run() {
+    simulate(Config::default().locks(Locks::witness("kubernetes:orders")))
+        .seeds(0..3)
+        .run(|cluster, _| scheduler(cluster))
+        .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [].into()));
+}
+
+#[test]
+fn job_that_catches_up_performs_the_run_of_midnight() {
     let new_year = SystemTime::UNIX_EPOCH + secs(1_767_225_600);
     simulate(Config::default().locks(Locks::witness("kubernetes:orders")))
         .calm(secs(120))
-        .run(|cluster, _| scheduler(cluster))
+        .run(|cluster, _| cluster.job("nightly").catch_up().every(secs(86_400)).run(report))
         .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [new_year].into()));
 }
 

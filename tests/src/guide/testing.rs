@@ -83,3 +83,26 @@ mod settling {
         Ok(())
     }
 }
+
+mod jobs {
+    use quorate::{Config, Locks};
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn hourly_job_starts_at_once() -> Result<(), Box<dyn std::error::Error>> {
+        let mut nodes = quorate::start_test_nodes(Config::default(), 3).await?;
+        nodes.push(quorate::start(Config::default().locks(Locks::alone())).await?);
+
+        for node in [&nodes[0], &nodes[3]] {
+            let (sender, mut runs) = tokio::sync::mpsc::channel(1);
+            let job = node.job("hourly").every(Duration::from_hours(1));
+            tokio::spawn(job.run(move |due, _| std::future::ready(sender.try_send(due))));
+            assert!(
+                tokio::time::timeout(Duration::from_secs(60), runs.recv())
+                    .await?
+                    .is_some()
+            );
+        }
+        Ok(())
+    }
+}

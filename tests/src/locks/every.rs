@@ -110,6 +110,7 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
 
     let job = node
         .job("job")
+        .catch_up()
         .every(one_run(node, MINUTE))
         .backoff(first, MINUTE);
     let job = job.run(|_, _| {
@@ -147,12 +148,12 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Last night's run only starts if `max_delay` allows it. It only counts as missed if the job has run before.
+/// Last night's run is only owed if the job has run before, and only starts if `max_delay` allows it.
 async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
     let mut events = node.events();
-    let job = node.job("job").every(one_run(node, 120 * MINUTE));
+    let job = |key: &str| node.job(key).every(one_run(node, 120 * MINUTE));
     let runs = Cell::new(0);
     let work = |_, _| {
         runs.set(runs.get() + 1);
@@ -161,22 +162,24 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     let first_turn = wait_until_async(rt, "the job releases its lock", async || {
         node.stats().await.expect("the node runs").locks_released > 0
     });
-    while_running(job.clone().run(work), first_turn).await;
+    while_running(job("new").max_delay(Duration::MAX).run(work), first_turn).await;
     assert_eq!(counts(node).await, [0, 0, 0]);
 
-    record(rt, node, "job", UNIX_EPOCH + MINUTE).await;
-    let event = next_outcome(rt, &mut events).await;
-    assert!(matches!(event, ClusterEvent::RunFinished { .. }), "{event:?}");
-    let event = while_running(job.clone().run(work), next_outcome(rt, &mut events)).await;
+    for key in ["strict", "patient"] {
+        record(rt, node, key, UNIX_EPOCH + MINUTE).await;
+        let event = next_outcome(rt, &mut events).await;
+        assert!(matches!(event, ClusterEvent::RunFinished { .. }), "{event:?}");
+    }
+    let event = while_running(job("strict").run(work), next_outcome(rt, &mut events)).await;
     assert!(
         matches!(event, ClusterEvent::RunsMissed { count: 1, .. }),
         "{event:?}"
     );
     assert_eq!(runs.get(), 0);
 
-    let job = job.max_delay(Duration::MAX);
-    while_running(job.run(work), next_outcome(rt, &mut events)).await;
-    assert_eq!((runs.get(), counts(node).await), (1, [2, 0, 1]));
+    let patient = job("patient").max_delay(Duration::MAX);
+    while_running(patient.run(work), next_outcome(rt, &mut events)).await;
+    assert_eq!((runs.get(), counts(node).await), (1, [3, 0, 1]));
     shutdown(rt, nodes).await;
 }
 
@@ -336,7 +339,7 @@ async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
 
     let number = |due: SystemTime| due.duration_since(first).expect("a later run").as_secs();
     let mut events = node.events();
-    let scheduled = job.every(PERIOD).backoff(PERIOD / 8, PERIOD / 4);
+    let scheduled = job.catch_up().every(PERIOD).backoff(PERIOD / 8, PERIOD / 4);
     let running = scheduled.run(|due, _| async move {
         match number(due) {
             1 => return Err("no disk"),
@@ -375,6 +378,7 @@ async fn next_run_is_on_time_when_the_backoff_is_longer_than_the_period(rt: Runt
     let attempts = RefCell::new(Vec::new());
     let job = node
         .job("job")
+        .catch_up()
         .every(period)
         .backoff(MINUTE, MINUTE)
         .run(|due, _| {

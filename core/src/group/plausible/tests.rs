@@ -147,20 +147,15 @@ fn granted_token_raises_floor_of_its_addressee() {
 }
 
 #[test]
-fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
+fn record_is_accepted_when_it_follows_the_highest_accepted_record() {
     let leader = Tested::leader(1);
     let wall = leader.state.locks.wall(NOW);
-    let accepts = |now, removal| {
-        let record = RunRecord {
-            token: 1,
-            removal,
-            ..RunRecord::default()
-        };
+    let accepts = |now, until| {
+        let mut state = locks::RunState::default();
+        state.record.until = crate::WallTime::from_unix_micros(until);
         let reply = LockReply::RunRead {
             request: RequestNumber(1),
-            record: Some(record.into()),
-            forgotten: None,
-            now: wall,
+            state: state.into(),
         };
         is_plausible_lock_message(
             view!(leader.state, now, &leader.config),
@@ -169,7 +164,7 @@ fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
         )
     };
 
-    let highest = MAX_CLOCK_BASE + MAX_NEW_TOKENS + wall.as_unix_micros();
+    let highest = RunRecord::MAX_UNTIL + wall.as_unix_micros();
     assert!(accepts(NOW, highest) && !accepts(NOW, highest + 1));
     assert!(accepts(NOW + Duration::from_millis(1), highest + 1));
 }

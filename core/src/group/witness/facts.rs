@@ -2,7 +2,7 @@
 //!
 //! See `docs/design/group.md#witness-calls`.
 
-use super::plan::{Departure, Facts, Pace, Recheck, Renewal, WitnessRole};
+use super::plan::{Departure, Facts, Pace, Recheck, Renewal, Runs, WitnessRole};
 use super::{LeaveProgress, Situation, WitnessCalls, leader_mandate_left};
 use crate::base::RaftId;
 use crate::config::LockMode;
@@ -87,10 +87,18 @@ fn renewal(witness: &WitnessCalls, view: &View<'_>, standby: Option<RaftId>) -> 
         None
     };
 
+    let runs = if view.locks.has_awaited_runs() {
+        Runs::Awaited
+    } else if view.locks.has_unwritten_runs() {
+        Runs::Unwritten
+    } else {
+        Runs::Written
+    };
+
     Some(Renewal {
         purpose,
         written_at,
-        has_unwritten_runs: view.locks.has_unwritten_runs(),
+        runs,
     })
 }
 

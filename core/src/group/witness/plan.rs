@@ -88,7 +88,16 @@ pub(super) struct Renewal {
     pub(super) purpose: Purpose,
     /// When the last write was sent. `None` if the next one is due immediately.
     pub(super) written_at: Option<Instant>,
-    pub(super) has_unwritten_runs: bool,
+    pub(super) runs: Runs,
+}
+
+/// The state of a leader's job records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Runs {
+    Written,
+    Unwritten,
+    /// An attempt does not start until they are written.
+    Awaited,
 }
 
 /// A follower's need to read the record again.
@@ -237,10 +246,10 @@ fn renew(facts: &Facts, known_at: Instant, renewal: Renewal) -> Planned {
     // Run records only bring the routine write forward. A slow witness gets no extra write, because an urgent
     // write would have to wait for it.
     let is_fast = known_at - written_at <= FAST_WRITE;
-    let interval = if renewal.has_unwritten_runs && is_fast {
-        facts.pace.write.min(RUNS_INTERVAL)
-    } else {
-        facts.pace.write
+    let interval = match renewal.runs {
+        Runs::Awaited if is_fast => Duration::ZERO,
+        Runs::Unwritten if is_fast => facts.pace.write.min(RUNS_INTERVAL),
+        _ => facts.pace.write,
     };
     Planned::write(written_at + interval, renewal.purpose)
 }

@@ -11,6 +11,7 @@ use crate::locks::table::Table;
 use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
 use crate::raft::{Envelope, codec::put_envelope};
 use crate::wire::{Tagged as _, put_frame, vectors};
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::{format, vec};
 use quickcheck::{Arbitrary, Gen, quickcheck};
@@ -132,50 +133,12 @@ fn due(g: &mut Gen) -> Option<WallTime> {
     bool::arbitrary(g).then(|| WallTime::from_unix_micros(few(g, 256)))
 }
 
-fn attempt(g: &mut Gen, outcomes: &[RunOutcome], errors: &[&str]) -> Option<Attempt> {
-    Some(Attempt {
-        due: due(g)?,
-        ended: due(g),
-        outcome: *g.choose(outcomes)?,
-        host: Key::new(g.choose(&["", "a", "host"])?),
-        took_ms: Option::arbitrary(g),
-        retries: Retries {
-            number: few(g, 4) as u32,
-            since: due(g),
-            was_interrupted: bool::arbitrary(g),
-        },
-        next_attempt: due(g),
-        error: Key::new(g.choose(errors)?),
-    })
-}
-
-fn record(g: &mut Gen) -> RunRecord {
-    let failed = RunOutcome::Failed {
-        retry: bool::arbitrary(g),
-    };
-    RunRecord {
-        due: due(g),
-        token: few(g, 8),
-        removal: few(g, 4),
-        success: attempt(g, &[RunOutcome::Succeeded], &[""]),
-        setback: attempt(
-            g,
-            &[failed, RunOutcome::Interrupted, RunOutcome::Missed],
-            &["", "e", "error"],
-        ),
-        started: attempt(g, &[RunOutcome::Interrupted], &[""]),
-        missed: due(g).map(|due| MissedRun {
-            due,
-            is_made_up: bool::arbitrary(g),
-        }),
-        revision: few(g, 2) as u32,
-    }
-}
-
 fn batch(g: &mut Gen) -> RunBatch {
     RunBatch {
         forgotten: due(g),
-        records: (0..u8::arbitrary(g) % 3).map(|_| (key(g), record(g))).collect(),
+        records: (0..u8::arbitrary(g) % 3)
+            .map(|_| (key(g), RunRecord::arbitrary(g)))
+            .collect(),
     }
 }
 
@@ -190,7 +153,12 @@ fn call(g: &mut Gen) -> LockCall {
             after: bool::arbitrary(g).then(|| key(g)),
         }),
         12 => LockCall::Run(RunCall::HandedOver { known_since: due(g) }),
-        10 => LockCall::Run(RunCall::Read { request, token }),
+        10 => LockCall::Run(RunCall::Read {
+            request,
+            key: key(g),
+            token: bool::arbitrary(g).then_some(token),
+            awaits_witness: bool::arbitrary(g),
+        }),
         9 => LockCall::Run(RunCall::Record {
             number: request.0,
             batch: batch(g),
@@ -289,7 +257,7 @@ fn denial(g: &mut Gen) -> Denial {
     match u8::arbitrary(g) % 9 {
         0 => Denial::Held {
             token: Token(u64::arbitrary(g)),
-            owner: raft_id(g).node,
+            owner: NodeId::from_bytes((u128::from(number) << 96).to_be_bytes()),
             left: u32::arbitrary(g),
             waiting: number,
         },
@@ -319,9 +287,12 @@ fn reply(g: &mut Gen) -> LockReply {
         },
         13 => LockReply::RunRead {
             request,
-            record: bool::arbitrary(g).then(|| record(g).into()),
-            forgotten: due(g),
-            now: WallTime::from_unix_micros(sent_at.0),
+            state: Box::new(RunState {
+                record: RunRecord::arbitrary(g),
+                forgotten: due(g),
+                began: WallTime::from_unix_micros(token.0),
+                now: WallTime::from_unix_micros(sent_at.0),
+            }),
         },
         12 => LockReply::Recorded { number: request.0 },
         10 => LockReply::Watched {
@@ -498,7 +469,12 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             request,
             key: Key::new("jobs").unwrap(),
         },
-        LockCall::Run(RunCall::Read { request, token }),
+        LockCall::Run(RunCall::Read {
+            request,
+            key: Key::new("jobs").unwrap(),
+            token: Some(token),
+            awaits_witness: true,
+        }),
         LockCall::Run(RunCall::Record {
             number: 3,
             batch: sample_batch(),
@@ -566,9 +542,12 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         },
         LockReply::RunRead {
             request,
-            record: Some(sample_batch().records[0].1.clone().into()),
-            forgotten: None,
-            now: SAMPLE_DUE,
+            state: Box::new(RunState {
+                record: sample_batch().records.remove(0).1,
+                forgotten: None,
+                began: WallTime::from_unix_micros(1 << 40),
+                now: SAMPLE_DUE,
+            }),
         },
         LockReply::Recorded { number: 3 },
         LockReply::Raised { token, ttl: 20_000 },
@@ -625,23 +604,10 @@ fn history(owner: RaftId) -> Vec<Change> {
 
 fn sample_batch() -> RunBatch {
     let record = RunRecord {
-        due: Some(SAMPLE_DUE),
-        token: 0x1001,
-        removal: 0,
-        success: None,
-        setback: Some(Attempt {
-            due: SAMPLE_DUE,
-            ended: Some(SAMPLE_DUE),
-            outcome: RunOutcome::Failed { retry: false },
-            host: Key::new("a"),
-            took_ms: Some(1500),
-            retries: Retries::FIRST,
-            next_attempt: None,
-            error: Key::new("no"),
-        }),
-        started: None,
-        missed: None,
-        revision: 0,
+        until: SAMPLE_DUE,
+        seq: 2,
+        state: "0,+,+5".into(),
+        note: Bytes::from_static(b"note"),
     };
     RunBatch {
         forgotten: Some(WallTime::from_unix_micros(1 << 40)),
@@ -663,7 +629,7 @@ fn finished_run(owner: RaftId) -> [Change; 2] {
 #[test]
 fn batch_is_refused_when_it_does_not_fit_into_an_entry() {
     let (_, record) = sample_batch().records.remove(0);
-    for (count, fits) in [(2, true), (3, false)] {
+    for (count, fits) in [(3, true), (4, false)] {
         let batch = RunBatch {
             forgotten: None,
             records: vec![(Key::new(&"k".repeat(MAX_KEY_BYTES)).unwrap(), record.clone()); count],
@@ -695,14 +661,14 @@ impl Arbitrary for RandomChanges {
         Self((0..count).map(|_| change(g)).collect())
     }
 
-    fn shrink(&self) -> alloc::boxed::Box<dyn Iterator<Item = Self>> {
+    fn shrink(&self) -> Box<dyn Iterator<Item = Self>> {
         let all = self.0.clone();
         let shorter = (0..all.len()).map(move |place| {
             let mut rest = all.clone();
             rest.remove(place);
             Self(rest)
         });
-        alloc::boxed::Box::new(shorter)
+        Box::new(shorter)
     }
 }
 
@@ -747,12 +713,7 @@ fn fault(table: &Table) -> Option<String> {
     }
 
     for (key, record) in table.runs().iter() {
-        let attempts = [&record.success, &record.setback, &record.started];
-        let texts = attempts
-            .into_iter()
-            .flatten()
-            .flat_map(|attempt| [&attempt.host, &attempt.error]);
-        bytes += 64 + key.len() + texts.flatten().map(|text| text.len()).sum::<usize>();
+        bytes += 20 + key.len() + record.state.len() + record.note.len();
     }
 
     (bytes != table.bytes()).then(|| format!("counts {} bytes of {bytes}", table.bytes()))

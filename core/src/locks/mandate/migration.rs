@@ -4,8 +4,6 @@
 //! those, so the record's tokens are dropped, and the next group's begin at the clock.
 
 use super::WitnessRecord;
-use crate::locks::runs::text::Carried;
-use crate::locks::runs::{RunRecord, Runs};
 use crate::locks::tokens::{MAX_NEW_TOKENS, MAX_TOKEN};
 use core::ops::RangeInclusive;
 
@@ -18,17 +16,6 @@ pub(super) fn reset_old_tokens(record: &mut WitnessRecord) {
         return;
     }
 
-    // A job's tokens only order its runs and removals. No process that knew the removed runs can join.
-    let runs = record.runs().map(|(key, run)| {
-        let run = RunRecord {
-            token: 0,
-            removal: 0,
-            ..run
-        };
-        (key, run)
-    });
-
-    record.runs = Carried::new(&Runs::default(), runs, None).text;
     record.ceiling = 0;
     record.had_old_tokens = true;
 }
@@ -55,7 +42,7 @@ mod tests {
 
         assert!(record.had_old_tokens);
         assert_eq!((record.ceiling, record.hold.as_secs()), (0, 12));
-        assert_eq!(record.runs, format!("a,6b3c1660,0,0,+,6b3d0d54;{failing}"));
+        assert_eq!(record.runs, [finished, removed, failing].concat());
         assert!(!WitnessRecord::parse(&record.to_string()).unwrap().had_old_tokens);
     }
 

@@ -9,50 +9,104 @@ use crate::locks::change::Change;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::text::Carried;
-use crate::locks::runs::{RunBatch, RunRecord, Runs};
-use crate::locks::tokens::{MAX_CLOCK_BASE, is_plausible_token};
+use crate::locks::runs::{RunBatch, RunRecord, RunState, Runs};
 use crate::raft::Command;
 use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// How the job records in the witness differ from the leader's.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct StoredRuns {
     /// Whether the next write would change them.
     are_outdated: bool,
     /// Whether some job does not fit into the witness record.
     is_full: bool,
+    /// The replies that wait for the witness, by the token of their job's lock.
+    held_back: BTreeMap<Token, HeldReply>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct HeldReply {
+    to: RaftId,
+    reply: LockReply,
+    /// Whether a write has begun since the call, and therefore carries the record.
+    is_carried: bool,
+}
+
+impl StoredRuns {
+    pub(super) fn on_write_begun(&mut self) {
+        for held in self.held_back.values_mut() {
+            held.is_carried = true;
+        }
+    }
+
+    /// **SAFETY (stored start)** Sends the replies whose records the confirmed write has carried.
+    pub(super) fn on_write_confirmed(&mut self, actions: &mut Actions) {
+        for (_, held) in self.held_back.extract_if(.., |_, held| held.is_carried) {
+            actions.reply(held.to, held.reply);
+        }
+    }
+}
+
+/// A client's [`Read`](crate::locks::RunCall::Read).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RunRead<'a> {
+    pub(crate) from: RaftId,
+    pub(crate) request: RequestNumber,
+    pub(crate) key: &'a Key,
+    pub(crate) token: Option<Token>,
+    pub(crate) awaits_witness: bool,
 }
 
 impl Service {
-    /// Answers the holder of `token` with the record of its job. `now` is the cluster time. There is no
-    /// answer until the members have handed over their records.
+    /// Answers with the record of a job. `now` is the cluster time. There is no answer until the members have
+    /// handed over their records.
     ///
-    /// The answer needs no quorum round: a table that contains the grant also contains every record from
-    /// before it.
-    pub(crate) fn read_run(
-        &self,
-        from: RaftId,
-        request: RequestNumber,
-        token: Token,
-        now: WallTime,
-        actions: &mut Actions,
-    ) {
-        if !self.table.is_handed_over() {
+    /// The answer to a holder needs no quorum round: a table that contains the grant also contains every record
+    /// from before it.
+    pub(crate) fn read_run(&mut self, read: RunRead<'_>, now: WallTime, actions: &mut Actions) {
+        let is_holder = |token| {
+            let holder = self.table.holder(token);
+            holder.is_some_and(|(key, holder)| key == read.key && holder.owner == read.from)
+        };
+        if !self.table.is_handed_over() || !read.token.is_none_or(is_holder) {
             return;
         }
 
-        if let Some((key, holder)) = self.table.holder(token)
-            && holder.owner == from
+        let state = RunState {
+            record: self.table.run_record(read.key).unwrap_or_default(),
+            forgotten: self.table.runs().forgotten(),
+            began: self.creation_time().min(now),
+            now,
+        };
+        let reply = LockReply::RunRead {
+            request: read.request,
+            state: Box::new(state),
+        };
+
+        if let Some(token) = read.token
+            && read.awaits_witness
+            && self.limits.needs_mandate
         {
-            let reply = LockReply::RunRead {
-                request,
-                record: self.table.run_record(key).map(Box::new),
-                forgotten: self.table.runs().forgotten(),
-                now,
-            };
-            actions.reply(from, reply);
+            // A new leader may not have compared the records yet.
+            self.on_runs_recorded();
+            if self.stored_runs.are_outdated || !self.has_own_record() {
+                let held = HeldReply {
+                    to: read.from,
+                    reply,
+                    is_carried: false,
+                };
+                self.stored_runs.held_back.entry(token).or_insert(held);
+                return;
+            }
         }
+        actions.reply(read.from, reply);
+    }
+
+    /// Returns when this replica's group was created, which is the time that its tokens started from.
+    pub(crate) fn creation_time(&self) -> WallTime {
+        WallTime::from_unix_micros(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base))
     }
 
     /// Answers with one page of the records. There is no answer until the members have handed over their
@@ -124,15 +178,8 @@ impl Service {
         self.raft.propose(&Change::HandedOver.to_entry());
     }
 
-    /// Returns the job records stored in the witness, skipping those with implausible tokens.
     fn runs_in_witness(&self) -> impl Iterator<Item = (Key, RunRecord)> {
-        self.witness
-            .record()
-            .into_iter()
-            .flat_map(|record| record.runs())
-            .filter(|(_, run)| {
-                is_plausible_token(run.token.max(run.removal), self.raft.floor(), MAX_CLOCK_BASE)
-            })
+        self.witness.record().into_iter().flat_map(|record| record.runs())
     }
 
     /// Returns the latest run that a write has left out of the witness.
@@ -159,21 +206,24 @@ impl Service {
 
     /// Compares the records in the table with those in the witness, after either has changed.
     pub(super) fn compare_runs(&mut self) {
-        self.stored_runs = match self.witness.record() {
-            Some(record) if self.raft.leadership().is_some() => {
-                let Carried { text, is_full } = self.carried_runs();
-                StoredRuns {
-                    are_outdated: text != record.runs,
-                    is_full,
-                }
-            }
-            _ => StoredRuns::default(),
+        let Some(record) = self.witness.record().filter(|_| self.raft.leadership().is_some()) else {
+            self.stored_runs = StoredRuns::default();
+            return;
         };
+
+        let Carried { text, is_full } = self.carried_runs();
+        self.stored_runs.are_outdated = text != record.runs;
+        self.stored_runs.is_full = is_full;
     }
 
-    /// Returns whether this leader has a finished run or a removal that the witness lacks.
+    /// Returns whether this leader has a job record that the witness lacks.
     pub(crate) fn has_unwritten_runs(&self) -> bool {
         self.stored_runs.are_outdated && self.has_own_record()
+    }
+
+    /// Returns whether a holder is waiting until the witness has its job's record.
+    pub(crate) fn has_awaited_runs(&self) -> bool {
+        !self.stored_runs.held_back.is_empty()
     }
 
     /// Returns whether this leader has more jobs than fit into the witness record.
@@ -181,22 +231,30 @@ impl Service {
         self.stored_runs.is_full
     }
 
-    /// Returns the records of the first `limit` jobs in key order, merged from every source that this process
-    /// has.
-    pub(crate) fn local_runs(&self, client: &Client, limit: usize) -> Vec<(Key, RunRecord)> {
-        let sources = [self.table.runs(), client.known_runs()];
-        let stored = self.runs_in_witness();
-        let first = sources.iter().flat_map(|runs| runs.listed(None).take(limit));
-
-        let mut merged = Runs::default();
-        for (key, record) in first.chain(stored) {
-            // Another source may know that the record was removed.
-            for record in sources.iter().filter_map(|runs| runs.get(&key)).chain([&record]) {
-                merged.insert(&key, record, usize::MAX);
-            }
+    /// Returns each job's record in key order, merged from every source that this process has.
+    pub(crate) fn local_runs<'a>(
+        &'a self,
+        client: &'a Client,
+    ) -> impl Iterator<Item = (Key, RunRecord)> + 'a {
+        let mut stored = Runs::default();
+        for (key, record) in self.runs_in_witness() {
+            stored.insert(&key, &record, usize::MAX);
         }
 
-        merged.listed(None).take(limit).collect()
+        let mut last = None;
+        core::iter::from_fn(move || {
+            let sources = [self.table.runs(), client.known_runs(), &stored];
+            let firsts = sources.map(|runs| runs.after(last.as_ref()).next());
+            let key = firsts.into_iter().flatten().map(|(key, _)| key).min()?;
+            let record = sources
+                .into_iter()
+                .filter_map(|runs| runs.get(&key))
+                .max()?
+                .clone();
+
+            last = Some(key.clone());
+            Some((key, record))
+        })
     }
 
     /// Returns all records that this replica has. Those in unapplied entries count too: the run has finished,

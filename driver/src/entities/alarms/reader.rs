@@ -7,7 +7,7 @@
 use super::{Alarm, AlarmQuery, Alarms, whole_second};
 use crate::cluster::Cluster;
 use crate::entities::{MAX_KEY, check_length, log};
-use crate::shared::failure::attempt;
+use crate::failures::attempt::attempt;
 use quorate_core::{Duration, Instant};
 use std::collections::BTreeSet;
 use std::fmt::Display;

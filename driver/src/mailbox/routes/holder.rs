@@ -1,6 +1,6 @@
 //! The mailboxes that belong to the holder of one lock.
 
-use crate::locking::Lease;
+use crate::lease::Lease;
 use crate::mailbox::activity::NamedCounts;
 use crate::mailbox::ledger::{Ledger, QueueId};
 use crate::shared::work::Work;

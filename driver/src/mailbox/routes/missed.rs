@@ -2,7 +2,7 @@
 //!
 //! Their senders have nothing to report, because they did deliver them.
 
-use crate::shared::event_queue::Loss;
+use crate::delivery::event_queue::Loss;
 use bytes::Bytes;
 use quorate_core::NodeId;
 use std::collections::BTreeSet;

@@ -96,7 +96,8 @@ rules! {
         PromotionIsStoredFirst, QuorumIncludesStandby, StandbyIsNamedInRenewal, OnlyNamedStandbyIsPromoted,
         PromotionBeginsLaterTerm,
         // runs
-        WitnessKeepsRuns, RunIsReadUnderLock, RunIsNotInvented, RunIsNotRepeated, RunIsNotEarly,
+        WitnessKeepsRuns, RunIsReadUnderLock, RunIsNotInvented, RunIsNotRepeated, RunIsNotEarly, RunIsNotForgotten,
+        AwaitedRunIsStored,
         // locks
         RequestHasOneOutcome, GrantIsCommitted, GrantFitsRequest, LeaseFitsRequest, RenewalExtendsValidLease,
         StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime, LocalLeaseEndsFirst, OlderGroupHasNoLease,

@@ -8,6 +8,7 @@ mod outage;
 
 use super::{Expect, await_recovery, await_trials, content, detection_bound, groups};
 use crate::workload::Users;
+use quorate_core::internal::BOOTSTRAP_DELAY;
 use quorate_core::{Config, Duration, LockMode};
 use quorate_sim::lab::{MAX_PROBATION, Random, current_group, frame_type, unmet_requirement};
 use quorate_sim::{FaultKind, Host, HostSet, NodeIndex, Schedule, Sim, WitnessFault};
@@ -356,7 +357,7 @@ impl Cluster {
 
     /// Waits until the group is complete again, after a voter has been replaced.
     fn await_seat(&self, sim: &mut Sim<Users>, description: &str) {
-        let mut limit = self.config.tuning.bootstrap_delay + REPEATED;
+        let mut limit = BOOTSTRAP_DELAY + REPEATED;
         if self.voters.len() == 2 {
             limit += MAX_PROBATION + REPEATED;
         }

@@ -6,6 +6,7 @@ mod random;
 mod restarts;
 mod retries;
 mod run_now;
+mod updates;
 
 use crate::{ms, secs};
 use quorate_checks::checked;

@@ -358,8 +358,7 @@ fn node_has_the_most_watches_and_lists() {
 
 #[test]
 fn cluster_remembers_the_most_jobs() {
-    // A job counts as its key and 64 bytes, and all jobs have a quarter of 4 MiB.
-    const MOST: usize = (1 << 20) / (32 + 64);
+    const MOST: usize = 10_000;
     simulation().block_on(async {
         let mut group = Group::start(config(), 2).await;
 
@@ -378,7 +377,8 @@ fn cluster_remembers_the_most_jobs() {
         let skipped = group.each(MOST, |number| once(&second, number)).await;
         assert_eq!(skipped.into_iter().find(|skipped| *skipped != Ok(None)), None);
 
-        assert_eq!(once(&second, MOST).await, Ok(Some(())));
+        let further = group.each(MOST / 10, |number| once(&second, MOST + number)).await;
+        assert_eq!(further.into_iter().find(|done| *done != Ok(Some(()))), None);
         let oldest = once(&group.voters[0], 0).await;
         assert!(matches!(oldest, Err(JobError::Forgotten { .. })), "{oldest:?}");
     });

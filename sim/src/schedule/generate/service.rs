@@ -7,11 +7,12 @@ use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
 use crate::schedule::{Kinds, MAX_CHAOS, MAX_FAULTS, Schedule};
+use quorate_core::internal::BOOTSTRAP_DELAY;
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;
 
 /// Bound on a wall clock's error, in milliseconds. Two clocks then differ by less than the default
-/// `bootstrap_delay`, so tokens rise even if all replicas restart.
+/// `BOOTSTRAP_DELAY`, so tokens rise even if all replicas restart.
 const MAX_WALL_ERROR: i64 = 100;
 
 /// Maximum duration of a fault in a burst.
@@ -25,7 +26,7 @@ fn warm_up(config: &Config) -> Duration {
     }
 
     let drift = config.max_ttl * u32::from(config.drift_permille) / 1000;
-    forming + config.tuning.bootstrap_delay + config.max_ttl + drift
+    forming + BOOTSTRAP_DELAY + config.max_ttl + drift
 }
 
 /// Returns the smallest number of replicas with which a run may begin and end: all fixed seats are taken if

@@ -34,7 +34,11 @@ fn leader(written: Option<i64>, has_unwritten_runs: bool) -> Facts {
     let renewal = Some(Renewal {
         purpose: NameStandby,
         written_at: written.map(at),
-        has_unwritten_runs,
+        runs: if has_unwritten_runs {
+            Runs::Unwritten
+        } else {
+            Runs::Written
+        },
     });
     node(WitnessRole::Leader { renewal })
 }

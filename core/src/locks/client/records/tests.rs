@@ -4,7 +4,6 @@ use super::*;
 use crate::base::{NodeId, RaftId, WallTime};
 use crate::locks::client::RESEND_AFTER;
 use crate::locks::limits::MAX_BATCH_BYTES;
-use crate::locks::{Attempt, RunOutcome, RunUpdate};
 use crate::wire::Wire as _;
 use alloc::vec::Vec;
 
@@ -18,11 +17,10 @@ fn group(attempt: u64) -> GroupId {
 fn finish(records: &mut Records, job: usize, due: u64) {
     let run = RunReport {
         key: Key::new(&alloc::format!("job {job}")).unwrap(),
-        token: due,
-        update: RunUpdate::Ended(Attempt::new(
-            WallTime::from_unix_micros(due),
-            RunOutcome::Succeeded,
-        )),
+        record: RunRecord {
+            until: WallTime::from_unix_micros(due),
+            ..RunRecord::default()
+        },
     };
     records.finish(NOW, &run);
 }

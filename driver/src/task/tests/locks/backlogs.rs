@@ -49,7 +49,7 @@ impl Owner {
         let both = zip(self.entities.subscribe("k", &Bytes::new()), accept);
         let (stream, _) = self
             .node
-            .run(crate::shared::concurrent::unless(&mut self.run, both))
+            .run(crate::concurrent::unless(&mut self.run, both))
             .unwrap();
 
         let mut stream = stream.unwrap();

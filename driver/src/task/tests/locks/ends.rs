@@ -289,7 +289,7 @@ fn lead_pauses_a_second_when_work_returns_by_itself() {
 }
 
 #[test]
-fn job_reports_failure_once_when_run_is_not_repeated() {
+fn job_does_not_repeat_a_run_that_has_failed_for_good() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     // The next run is decades away.
@@ -307,7 +307,7 @@ fn job_reports_failure_once_when_run_is_not_repeated() {
     for _ in 0..3 {
         poll_until_locked(&mut node, job.as_mut());
         let stats = node.run(cluster.stats()).unwrap();
-        assert_eq!((stats.runs_failed, stats.runs_finished), (2, 0));
+        assert_eq!((stats.runs_failed, stats.runs_finished), (1, 0));
         node.pause(Duration::from_secs(601));
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{ALL, AT_ONCE, Cluster, Expect, LASTING, REPEATED, WITNESS_FAILURES, host, members};
 use crate::workload::Users;
+use quorate_core::internal::BOOTSTRAP_DELAY;
 use quorate_core::{Config, Duration, LockMode};
 use quorate_sim::lab::{CLUSTER, Random, lock_bound};
 use quorate_sim::{FaultKind, Sim};
@@ -85,7 +86,7 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
     };
 
     // A new group must form within `bound`, and then open within `grace`.
-    let mut bound = tuning.bootstrap_delay + REPEATED;
+    let mut bound = BOOTSTRAP_DELAY + REPEATED;
     if matches!(restart, OneStaysAway | OneSurvives) {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
     }

@@ -7,7 +7,7 @@ use super::services::{NAMED, SCHEDULED};
 use super::{IN_TIME, User};
 use bytes::Bytes;
 use quorate_core::Duration;
-use quorate_core::internal::MAX_EARLY_START;
+use quorate_driver::internal::MAX_EARLY_START;
 use quorate_driver::{LockError, MessageError};
 use quorate_sim::Task;
 use std::cell::{Cell, RefCell};

@@ -113,13 +113,13 @@ fn hourly(cluster: &Cluster) -> Job<Schedule> {
 }
 
 #[test]
-fn run_begins_within_50_ms_of_its_time() {
+fn run_begins_within_300_ms_of_its_time() {
     let mut service = Service::start(&[0], each_minute, Ok(()));
     service
         .sim
         .run_for(Instant::from_millis(59_999) - service.sim.now());
     assert_eq!(service.log.take().begun, [(Host(0), 0)]);
-    service.sim.run_for(ms(51));
+    service.sim.run_for(ms(301));
     assert_eq!(service.log.take().begun, [(Host(0), 60)]);
 }
 

@@ -306,7 +306,7 @@ fn record_reaches_group_when_node_leaves_during_a_short_outage() {
                 });
                 Ok::<_, ()>(())
             };
-            cluster.job("job").once(after_start(0), work).await
+            cluster.job("job").catch_up().once(after_start(0), work).await
         }))
     });
     hosts.sim.run_until(secs(10), |_| has_begun.get());

@@ -6,6 +6,8 @@ use quorate_core::Locks;
 use quorate_sim::quorate::locks::{RunOutcome, RunPlan};
 use quorate_sim::quorate::{Cluster, Job, JobError};
 use quorate_sim::{Duration, Host};
+use std::cell::RefCell;
+use std::rc::Rc;
 
 fn once(service: &mut Service, job: Job, due: u64) -> Result<Option<()>, JobError> {
     // A single replica needs no time for a run, and many runs in one instant would look like a busy loop.
@@ -28,7 +30,7 @@ fn finished_run_is_missed_instead_of_repeated_without_a_witness() {
 
             let last = service.last_run(0);
             assert_eq!((last.outcome, last.failure), (RunOutcome::Missed, None));
-            assert_eq!((last.missed, service.runs_missed()), (Some(time(DUE)), 3));
+            assert_eq!((last.missed, service.runs_missed()), (Some(time(DUE)), 1));
 
             let job = service.cluster(1).job(KEY);
             assert_eq!(service.sim.block_on(job.run_now()), Ok(Some(time(DUE))));
@@ -107,23 +109,23 @@ fn skipped_single_run_is_missed_until_its_record_is_removed() {
 fn no_job_runs_twice_when_there_are_too_many_for_the_witness() {
     let mut service = Service::start_with(1, 1, witness(), nightly, |_| after(0, End::Success));
     let key = |job: u64| format!("jobs/invoices/{job:06}");
-    for number in 0..80 {
+    for number in 0..160 {
         let job = service.cluster(0).job(key(number));
-        assert_eq!(once(&mut service, job, number / 4), Ok(Some(())));
+        assert_eq!(once(&mut service, job, number / 8), Ok(Some(())));
     }
 
     // The first restart leaves fewer records than fit, and the second one must still know of the others.
     for _ in 0..2 {
         service.restart_all(LEAVE);
         let mut forgotten = 0;
-        for number in 0..80 {
+        for number in 0..160 {
             let job = service.cluster(0).job(key(number));
-            match once(&mut service, job, number / 4) {
+            match once(&mut service, job, number / 8) {
                 Err(JobError::Forgotten { .. }) => forgotten += 1,
                 result => assert_eq!(result, Ok(None), "{number}"),
             }
         }
-        assert!((1..=30).contains(&forgotten), "{forgotten}");
+        assert!((1..=60).contains(&forgotten), "{forgotten}");
     }
 
     let job = service.cluster(0).job(key(0));
@@ -140,6 +142,28 @@ fn survivor_that_never_had_the_records_does_not_vouch_for_them() {
     service.restart_all(LEAVE);
     assert_eq!(service.attempts().len(), 1);
     assert_eq!(service.last_run(0).missed, Some(time(DUE)));
+}
+
+#[test]
+fn old_record_of_an_observer_does_not_repeat_a_run() {
+    let mut service = Service::start_with(1, 3, Locks::voters(VOTERS), nightly, |_| after(0, End::Success));
+    let observer = Rc::new(RefCell::new(None));
+    let slot = observer.clone();
+    service.sim.node(move |cluster, _| {
+        slot.replace(Some(cluster.clone()));
+        async move { cluster.leaving().await }
+    });
+    service.run_for(20);
+
+    // The observer performs one run, and never learns of the next.
+    let job = observer.borrow().as_ref().unwrap().job("single");
+    assert_eq!(once(&mut service, job.clone(), 45), Ok(Some(())));
+    let other = service.cluster(0).job("single");
+    assert_eq!(once(&mut service, other, 50), Ok(Some(())));
+
+    service.restart_all(LEAVE);
+    let result = once(&mut service, job, 50);
+    assert!(matches!(result, Err(JobError::Forgotten { .. })), "{result:?}");
 }
 
 #[test]

@@ -137,11 +137,8 @@ fn long_run_is_taken_over_by_the_successor_of_the_only_replica() {
 
 #[test]
 fn run_that_kills_its_replica_backs_off_until_it_is_missed() {
-    let job = |cluster: &Cluster| {
-        nightly(cluster)
-            .backoff(secs(20), secs(1000))
-            .max_delay(secs(200))
-    };
+    // The third death has a wait of four minutes.
+    let job = |cluster: &Cluster| nightly(cluster).max_delay(secs(200));
 
     for (hosts, locks) in [(3, Locks::cluster_size(3)), (1, witness())] {
         let mut service = Service::start_with(1, hosts, locks, job, |_| after(1000, End::Success));
@@ -156,20 +153,20 @@ fn run_that_kills_its_replica_backs_off_until_it_is_missed() {
             }
         }
 
-        // Beside the backoff, each gap has the time until the crash is noticed.
+        // Beside the wait, each gap has the time until the crash is noticed.
         let starts = service.starts();
         let gaps: Vec<_> = starts
             .windows(2)
             .map(|pair| (pair[1] - pair[0]) / 20 * 20)
             .collect();
-        assert_eq!(gaps, [0, 40, 80], "{hosts}: {starts:?}");
+        assert_eq!(gaps, [0, 60], "{hosts}: {starts:?}");
 
         let last = service.last_run(0);
         assert_eq!(
             (last.outcome, last.missed),
             (RunOutcome::Interrupted, Some(time(DUE)))
         );
-        assert_eq!(last.failure.unwrap().attempts, 4);
+        assert_eq!(last.failure.unwrap().attempts, 3);
     }
 }
 

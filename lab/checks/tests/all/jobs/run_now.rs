@@ -91,7 +91,7 @@ fn failed_run_is_missed_when_a_single_run_supersedes_it() {
         .once(time(DUE + 4), async |_| Ok::<_, ()>(()));
     assert_eq!(service.sim.block_on(once), Ok(Some(())));
     service.run_for(700);
-    assert_eq!((service.runs_missed(), service.attempts().len()), (3, 3));
+    assert_eq!((service.runs_missed(), service.attempts().len()), (1, 3));
 }
 
 #[test]

@@ -24,9 +24,9 @@ const ALWAYS: &[(&str, Change)] = &changes! {
     waiter_ttl: secs(10), max_waiters: 8, max_locks: 100, max_lock_bytes: 1 << 16, message_timeout: secs(1),
     max_message_size: 1 << 10, own_thread: false, segmentation_offload: false;
     heartbeat_interval: ms(250), suspect_timeout: secs(2), heartbeat_timeout: secs(9), probe_timeout: ms(400),
-    gossip_interval: ms(500), gossip_fanout: 1, refresh_interval: None, heal_interval: secs(2),
+    gossip_interval: ms(500), refresh_interval: None, heal_interval: secs(2),
     tombstone_timeout: secs(60), leave_timeout: secs(2), consensus_heartbeat: ms(25), election_timeout: ms(1500),
-    bootstrap_delay: secs(2), bootstrap_wait: secs(9), leave_wait: secs(2), message_queue_size: 4,
+    bootstrap_wait: secs(9), leave_wait: secs(2), message_queue_size: 4,
     window_messages: 4, window_bytes: 2 << 20, max_members: 8, max_sessions: 64,
     max_half_open: 8, max_dials: 1, dials_per_second: 10, challenges_per_second: 10, max_candidates: 8,
     max_tombstones: 16, outbox_bytes: 8 << 10, log_entries: 64,

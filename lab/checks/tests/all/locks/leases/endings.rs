@@ -4,7 +4,7 @@ use super::{KEY, Resource, start};
 use crate::fixtures::replicas::{Replicas, run};
 use crate::{ms, secs};
 use futures_lite::future::{poll_once, zip};
-use quorate_sim::quorate::locks::{RunOutcome, RunPlan};
+use quorate_sim::quorate::locks::{RunGuard, RunOutcome, RunPlan};
 use quorate_sim::quorate::{JobError, Lease, LockBuilder, LockError, LockGuard};
 use quorate_sim::{Cluster, Duration, Env};
 use std::cell::Cell;
@@ -111,6 +111,15 @@ impl Ending {
     async fn hold<F: Future<Output = ()>>(self, cluster: &Cluster, begin: impl Fn(Lease) -> F) {
         let env = Env::current();
         match self {
+            Self::Drop(Kind::Run) => {
+                let guard = acquire_run(cluster).await;
+                begin(guard.lease()).await;
+            }
+            Self::Release(Kind::Run) => {
+                let guard = acquire_run(cluster).await;
+                begin(guard.lease()).await;
+                assert_eq!(env.timeout(PROMPTLY, guard.release()).await, Some(Ok(())));
+            }
             Self::Drop(kind) => {
                 let guard = acquire(cluster, kind).await;
                 begin(guard.lease()).await;
@@ -126,13 +135,13 @@ impl Ending {
                 poll_once(guard.release()).await;
             }
             Self::FinishRun => {
-                let guard = acquire(cluster, Kind::Run).await;
+                let guard = acquire_run(cluster).await;
                 begin(guard.lease()).await;
                 let finish = guard.finish_run(RunOutcome::Succeeded);
                 assert_eq!(env.timeout(PROMPTLY, finish).await, Some(Ok(())));
             }
             Self::CancelledFinishRun => {
-                let guard = acquire(cluster, Kind::Run).await;
+                let guard = acquire_run(cluster).await;
                 begin(guard.lease()).await;
                 poll_once(guard.finish_run(RunOutcome::Succeeded)).await;
             }
@@ -178,11 +187,13 @@ async fn acquire(cluster: &Cluster, kind: Kind) -> LockGuard {
         Kind::Shared => cluster.lock_shared(KEY).await.unwrap(),
         Kind::Semaphore => cluster.semaphore(KEY, 3).units(2).await.unwrap(),
         Kind::OneOfAll => cluster.lock_all([KEY, "other"]).await.unwrap().remove(0),
-        Kind::Run => {
-            let plan = RunPlan::At(cluster.system_time());
-            cluster.job(KEY).begin_run(plan).await.unwrap().unwrap().0
-        }
+        Kind::Run => unreachable!("a run has its own guard"),
     }
+}
+
+async fn acquire_run(cluster: &Cluster) -> RunGuard {
+    let plan = RunPlan::At(cluster.system_time());
+    cluster.job(KEY).begin_run(plan).await.unwrap().unwrap().0
 }
 
 /// Runs a function when it is dropped.
@@ -277,11 +288,15 @@ fn lease_that_stays_in_scope_delays_the_next_holder_only_until_it_expires() {
     run(async {
         let (replicas, _) = start().await;
         for kind in [Kind::Exclusive, Kind::Run] {
-            let guard = acquire(&replicas[1], kind).await;
-            let lease = guard.lease();
-            match kind {
-                Kind::Run => guard.finish_run(RunOutcome::Succeeded).await.unwrap(),
-                _ => guard.release().await.unwrap(),
+            let lease;
+            if kind == Kind::Run {
+                let guard = acquire_run(&replicas[1]).await;
+                lease = guard.lease();
+                guard.finish_run(RunOutcome::Succeeded).await.unwrap();
+            } else {
+                let guard = acquire(&replicas[1], kind).await;
+                lease = guard.lease();
+                guard.release().await.unwrap();
             }
             assert_eq!(lease.check(), Err(LockError::Released));
 
@@ -297,7 +312,7 @@ fn lease_that_stays_in_scope_delays_the_next_holder_only_until_it_expires() {
 }
 
 /// Begins a run on the second replica, and starts a thread that has its lease for `time`.
-async fn begin_run(replicas: &Replicas, resource: &Rc<Resource>, time: Duration) -> (LockGuard, RunPlan) {
+async fn begin_run(replicas: &Replicas, resource: &Rc<Resource>, time: Duration) -> (RunGuard, RunPlan) {
     let plan = RunPlan::At(replicas[1].system_time());
     let (guard, _) = replicas[1].job(KEY).begin_run(plan).await.unwrap().unwrap();
     resource.spawn(guard.lease(), time);

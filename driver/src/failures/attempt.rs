@@ -1,49 +1,16 @@
 //! The rule that all loops share: an error or a panic of the application's work is a failed attempt.
 
-use super::concurrent::catch_panic;
+use crate::concurrent::catch_panic;
 use crate::log::with_sources;
 use pin_project_lite::pin_project;
 use std::error::Error;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
 
 /// Maximum length of an error's text, in bytes.
 pub(crate) const MAX_ERROR: usize = 1024;
 /// Marks the place where a long text was shortened.
 const GAP: &str = " [...] ";
-
-/// The state of a job, shard or leader whose work is failing.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize))]
-#[non_exhaustive]
-pub struct Failure {
-    /// The number of attempts that have failed in a row.
-    pub attempts: u32,
-    /// The last attempt's error or panic message, shortened to at most 1,024 bytes.
-    ///
-    /// This is the application's own text, so escape it before you show it in a terminal or a web page.
-    pub error: String,
-    /// When the last attempt failed.
-    #[cfg_attr(
-        feature = "serde",
-        serde(serialize_with = "quorate_core::internal::serialize::time")
-    )]
-    pub at: SystemTime,
-    /// The [`name`](crate::Config::name) of the replica on which it failed, if that is known.
-    pub host: Option<String>,
-    /// The earliest time for the next attempt, or `None` if it is under way or none is planned.
-    #[cfg_attr(feature = "serde", serde(serialize_with = "optional_time"))]
-    pub next_attempt: Option<SystemTime>,
-}
-
-#[cfg(feature = "serde")]
-fn optional_time<S: serde::Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
-    match time {
-        Some(time) => quorate_core::internal::serialize::time(time, serializer),
-        None => serializer.serialize_none(),
-    }
-}
 
 /// Starts one attempt at the application's work, and returns its future. The attempt fails with a bounded text
 /// if the work returns an error, which `describe` formats, or if any of its code panics: `start`, the future,

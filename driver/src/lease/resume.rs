@@ -2,7 +2,7 @@
 //! the lock.
 
 use super::{Lease, State};
-use crate::shared::concurrent::unless;
+use crate::concurrent::unless;
 use crate::sync::{Ordering, lock};
 use quorate_core::Instant;
 use std::sync::Arc;

@@ -7,9 +7,9 @@ mod feed;
 #[cfg(test)]
 mod tests;
 
-use super::Shared;
-use super::slot::OpKey;
+use crate::delivery::slot::OpKey;
 use crate::error::MessageError;
+use crate::shared::Shared;
 use crate::sync::{Mutex, lock};
 use bytes::Bytes;
 use feed::{Effects, Feed, Removed, Store};

@@ -4,8 +4,9 @@
 //! from another thread, which includes every task that the node wakes. So these types yield through the
 //! runtime's own [`Io::yield_now`](crate::runtime::Io::yield_now).
 
-use super::Shared;
-use super::watchdog::note_task;
+use crate::io::YieldFn;
+use crate::shared::Shared;
+use crate::shared::watchdog::note_task;
 use crate::sync::{AtomicBool, AtomicU64, Ordering};
 use quorate_core::{Duration, Instant};
 use std::future::poll_fn;
@@ -23,9 +24,6 @@ const MAX_EARLY_POLLS: u8 = 4;
 /// How many times in a row a stream yields for the watchdog. Without a limit, a stream that is polled less
 /// often than the watchdog asks would never deliver anything.
 const MAX_REQUESTED_YIELDS: u8 = 8;
-
-/// Schedules the current task to be polled again.
-pub(crate) type YieldFn = fn(&mut Context<'_>);
 
 /// Yields without the runtime's help, which is enough inside [`TimeSlice::run`].
 fn wake_self(cx: &mut Context<'_>) {

@@ -1,24 +1,26 @@
 //! The inputs of a new node.
 
-use super::entropy::EntropySource;
 use quorate_core::{AeadProvider, Config, ConfigError, Instant, Locks, WallTime, WitnessUrl};
 use quorate_witness::{AnyWitness, Witness};
 use std::{fmt, mem};
 use zeroize::Zeroizing;
 
+/// Fills a buffer with secret random bytes.
+pub(crate) type EntropySource = fn(&mut [u8]) -> std::io::Result<()>;
+
 /// Everything that a node needs, except for an [`Io`](crate::runtime::Io).
 pub struct Setup {
     config: Config,
     seed: Zeroizing<[u8; 32]>,
-    pub(super) entropy: Option<EntropySource>,
+    pub(crate) entropy: Option<EntropySource>,
     aead: Option<Box<dyn AeadProvider>>,
     witness: Option<AnyWitness>,
-    /// Whether the node tries to leave the cluster when the application's runtime shuts down.
-    pub(crate) leaves_with_runtime: bool,
+    /// Whether the node comes from `start_test_nodes`.
+    pub(crate) is_test_node: bool,
     #[cfg(feature = "simulation")]
     simulated: bool,
     #[cfg(feature = "testing")]
-    filter: Option<crate::PacketFilter>,
+    filter: Option<crate::testing::PacketFilter>,
 }
 
 impl fmt::Debug for Setup {
@@ -43,7 +45,7 @@ impl Setup {
             entropy: None,
             aead: None,
             witness: None,
-            leaves_with_runtime: true,
+            is_test_node: false,
             #[cfg(feature = "simulation")]
             simulated: false,
             #[cfg(feature = "testing")]
@@ -85,7 +87,7 @@ impl Setup {
 
     /// Returns the witness that was set, or else opens the one named in the settings. In that case, the URL
     /// is replaced with its normal form, which nodes compare and which contains no password.
-    pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
+    pub(crate) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
         if self.witness.is_some() {
             return Ok(self.witness.take());
         }
@@ -122,7 +124,7 @@ impl Setup {
     }
 
     /// Creates the node, which takes the settings and the cipher out of this setup.
-    pub(super) fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
+    pub(crate) fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
         let config = mem::take(&mut self.config);
 
         #[cfg(feature = "simulation")]
@@ -139,13 +141,13 @@ impl Setup {
     /// Passes every outgoing datagram through a filter. Requires the `testing` feature.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn filter(mut self, filter: crate::PacketFilter) -> Self {
+    pub fn filter(mut self, filter: crate::testing::PacketFilter) -> Self {
         self.filter = Some(filter);
         self
     }
 
     #[cfg(feature = "testing")]
-    pub(super) fn into_filter(self) -> Option<crate::PacketFilter> {
+    pub(crate) fn into_filter(self) -> Option<crate::testing::PacketFilter> {
         self.filter
     }
 }
