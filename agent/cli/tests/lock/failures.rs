@@ -189,7 +189,7 @@ fn failing_job_is_found_and_run_again() {
     assert_eq!(service.ask("jobs run report").code, Some(66));
 
     service.spawn(async |cluster, work| {
-        let job = cluster.job("report").every(PERIOD).max_delay(PERIOD);
+        let job = cluster.job("report").catch_up().every(PERIOD).max_delay(PERIOD);
         job.run(async |_, _| work.attempt()).await
     });
 
@@ -223,7 +223,7 @@ fn failing_job_is_found_and_run_again() {
 fn outcome_is_unknown_when_agent_dies_during_the_run() {
     let service = Service::start();
     service.spawn(async |cluster, work| {
-        let job = cluster.job("report").every(PERIOD).max_delay(PERIOD);
+        let job = cluster.job("report").catch_up().every(PERIOD).max_delay(PERIOD);
         let hangs_the_second_time = async |_, _| {
             if work.successes.fetch_add(1, SeqCst) > 0 {
                 pending::<()>().await;
