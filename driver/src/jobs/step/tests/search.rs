@@ -464,6 +464,5 @@ fn search_finds_each_planted_fault() {
         let seed = (0..SEEDS).find(|&seed| history(seed, Some(fault)).check().is_err());
         (fault, seed)
     });
-    println!("{found:?}");
     assert!(found.iter().all(|(_, seed)| seed.is_some()), "{found:?}");
 }
