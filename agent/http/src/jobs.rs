@@ -84,7 +84,7 @@ pub(crate) async fn failure(cluster: &Cluster, key: &str, due: SystemTime) -> Pr
 
     let detail = format!(
         "the run of {key:?} due at {} already failed{} and will not be retried; \
-         use `quorate jobs rm` to allow another attempt",
+         to repeat it, use `quorate jobs rm`, and ask for the same due time",
         WallTime::from(due),
         host.map(|host| format!(" on {host}")).unwrap_or_default(),
     );

@@ -1,6 +1,11 @@
 //! Tests of single steps, for a job with a run every 100 s, a `max_delay` of 30 s, and a backoff from 2 s to 10 s.
 //! Times are in seconds.
 
+#![expect(
+    clippy::redundant_closure,
+    reason = "a variant takes a loop of one lifetime only"
+)]
+
 mod search;
 mod world;
 
@@ -362,4 +367,47 @@ fn waiting_loop_reports_only_a_run_that_nobody_has_begun() {
     let mut failed = Tested::running();
     failed.end(1001, ERROR);
     assert_eq!(waited(failed, 1063), "overdue 1000");
+}
+
+#[test]
+fn clean_stop_of_a_requested_run_leaves_no_backoff() {
+    let mut job = Tested::running();
+    job.settings.backoff = Backoff::new(Duration::MAX, Duration::MAX);
+    job.end(1001, ERROR);
+    assert_eq!(job.run_now(1002), "start 1000 #2");
+    job.end(1003, RunOutcome::Interrupted);
+    assert_eq!(job.turn(1003), "start 1000 #3");
+}
+
+/// This has the events that the search lacks.
+#[test]
+fn no_sequence_of_events_stops_a_job_for_good() {
+    use RunOutcome::{Failed, Interrupted, Succeeded};
+
+    for seed in 0..2000 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut job = Tested::running();
+        job.settings.backoff = Backoff::new(Duration::MAX, Duration::MAX);
+
+        let mut now = 1000;
+        for _ in 0..12 {
+            now += random.choice([0, 1, 40, 100]).unwrap();
+            let Start { due, number, .. } = job.start.unwrap();
+            let outcome = random.choice([Succeeded, ERROR, Failed { retry: false }, Interrupted]);
+            let ending = Ending::new(due, outcome.unwrap(), number);
+            match random.u8(..10) {
+                0 | 1 => job.turn(now),
+                2 | 3 => job.run_now(now),
+                4 => job.once(now, random.choice([now, now / 100 * 100]).unwrap()),
+                5 => job.apply(now, |_| Event::Remove),
+                6 => job.apply(now, |_| Event::Lost(ending)),
+                _ => job.apply(now, |_| Event::End(ending)),
+            };
+        }
+
+        // The first turn may find a death, or start an attempt that dies.
+        job.turn(5_050);
+        let last = job.turn(10_000);
+        assert!(last.ends_with("start 10000 #1"), "seed {seed}: {last}");
+    }
 }
