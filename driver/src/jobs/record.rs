@@ -36,6 +36,16 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Returns a record that was removed, and has not been written since.
+    pub(super) fn removed(until: WallTime, seq: u64) -> Self {
+        Self {
+            until,
+            seq,
+            is_removed: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns the last finished run, as far as the other fields describe it.
     pub(super) fn finished_run(&self) -> Option<Run> {
         let state = if self.succeeded == self.finished {

@@ -14,6 +14,7 @@ pub struct RunRecord {
     /// The number of writes since `until` rose.
     pub seq: u64,
     /// What the witness keeps too: at most [`MAX_STATE`](Self::MAX_STATE) visible ASCII characters, without `;`.
+    /// It is empty after a removal.
     pub state: Box<str>,
     /// What stays out of the witness, which other people may be able to read: at most
     /// [`MAX_NOTE`](Self::MAX_NOTE) bytes.
@@ -37,8 +38,8 @@ impl RunRecord {
     }
 
     /// Returns the `forgotten` mark that covers the loss of this record. It is above the `until` of a blank
-    /// record, even if this job has never finished a run.
-    pub(super) fn mark(&self) -> WallTime {
-        self.until.max(WallTime::from_unix_micros(1))
+    /// record, even if this job has never finished a run. A removal has nothing to lose.
+    pub(super) fn mark(&self) -> Option<WallTime> {
+        (!self.state.is_empty()).then(|| self.until.max(WallTime::from_unix_micros(1)))
     }
 }

@@ -5,8 +5,8 @@ use alloc::string::String;
 use bytes::Bytes;
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
-/// Size of a blank record whose key has one byte.
-const COST: usize = 21;
+/// Size of a record whose key and state have one byte each.
+const COST: usize = 22;
 
 const fn secs(secs: u64) -> WallTime {
     WallTime::from_unix_micros(secs * 1_000_000)
@@ -19,6 +19,7 @@ fn key(name: &str) -> Key {
 fn run(until: u64) -> RunRecord {
     RunRecord {
         until: secs(until),
+        state: "0".into(),
         ..RunRecord::default()
     }
 }

@@ -49,7 +49,7 @@ impl Carried {
         for (key, record) in merged.newest_first() {
             let entry = encode(key, record);
             if text.len() + entry.len() > ROOM {
-                left_out = Some(record.mark());
+                left_out = record.mark();
                 break;
             }
             text.push_str(&entry);
@@ -204,11 +204,33 @@ mod tests {
     #[test]
     fn overflow_sets_a_mark_even_if_no_run_has_finished() {
         let mut table = Runs::default();
+        let planned = RunRecord {
+            until: WallTime::default(),
+            ..finished(0)
+        };
         for job in 0..1000 {
-            table.insert(&key(job), &RunRecord::default(), usize::MAX);
+            table.insert(&key(job), &planned, usize::MAX);
         }
         let mark = parse_mark(&Carried::new(&table, parse(""), None).text);
         assert!(mark > Some(WallTime::default()), "{mark:?}");
+    }
+
+    #[test]
+    fn removals_are_left_out_first_and_set_no_mark() {
+        let mut table = Runs::default();
+        table.insert(&key(0), &finished(0), usize::MAX);
+        for job in 1..1000 {
+            let removal = RunRecord {
+                state: "".into(),
+                ..finished(job)
+            };
+            table.insert(&key(job), &removal, 20_000);
+        }
+
+        let Carried { text, is_full } = Carried::new(&table, parse(""), None);
+        assert_eq!(parse(&text).next(), Some((key(0), finished(0))));
+        assert_eq!((parse_mark(&text), is_full), (None, false));
+        assert_eq!(Carried::new(&table, parse(&text), None).text, text);
     }
 
     quickcheck! {

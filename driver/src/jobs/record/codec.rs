@@ -47,6 +47,11 @@ impl Record {
             fields.push(format!("z{}", times.write(self.finished)));
         }
 
+        // The core drops a record without a state first, so a retired job takes no room from the others.
+        if Self::removed(self.until, self.seq) == *self && self.until > WallTime::default() {
+            fields.clear();
+        }
+
         RunRecord {
             until: self.until,
             seq: self.seq,
@@ -57,6 +62,10 @@ impl Record {
 
     /// Of a malformed record, only the finished run is kept, so that it is not repeated.
     pub(in crate::jobs) fn decode(stored: &RunRecord) -> Self {
+        if stored.state.is_empty() && stored.until > WallTime::default() {
+            return Self::removed(stored.until, stored.seq);
+        }
+
         let times = Times { until: stored.until };
         let least = Self {
             until: stored.until,

@@ -267,6 +267,7 @@ fn job_that_is_moved_runs_once_in_its_period() {
         (20, 1040, "wake 1100"),
         (80, 1090, "start 1080 #1"),
         (60, 1095, "missed 1 up to 1060, wake 1100"),
+        (80, 1105, "start 1080 #1"),
     ] {
         let mut job = Tested::succeeded();
         job.timetable.offset = offset;
@@ -410,4 +411,43 @@ fn no_sequence_of_events_stops_a_job_for_good() {
         let last = job.turn(10_000);
         assert!(last.ends_with("start 10000 #1"), "seed {seed}: {last}");
     }
+}
+
+#[test]
+fn run_is_owed_after_an_unfinished_one_from_version_0_2() {
+    let mut job = Tested::running();
+    job.end(1001, ERROR);
+    job.record.next = None;
+    job.last_turn = 1110;
+    assert_eq!(job.turn(1110), "missed 1 up to 1000, start 1100 #1");
+}
+
+#[test]
+fn stagger_never_makes_a_run_too_late() {
+    let mut job = Tested::succeeded();
+    job.settings.max_delay = Duration::from_millis(10);
+    let view = View {
+        now: at(1050),
+        forgotten: None,
+        began: at(0),
+    };
+    let me = Loop {
+        timetable: &job.timetable,
+        host: "",
+        last_turn: view.now,
+        untried_since: None,
+        own_failure: None,
+        stagger: 249_999,
+    };
+    let wake = step(&job.record, job.settings, view, Event::Turn(me)).wake;
+    assert!(wake < later(at(1100), job.settings.max_delay), "{wake}");
+}
+
+#[test]
+fn removal_has_no_state_until_a_loop_plans_the_job() {
+    let mut job = Tested::succeeded();
+    job.apply(1050, |_| Event::Remove);
+    assert_eq!(&*job.record.encode().state, "");
+    assert_eq!(job.turn(1060), "wake 1100");
+    assert_ne!(&*job.record.encode().state, "");
 }

@@ -100,7 +100,7 @@ fn state_is_as_documented() {
 
 #[test]
 fn malformed_state_keeps_the_finished_run() {
-    for entry in ["a,10,1,;", "a,10,1,0,?,;", "a,10,1,0,+,,s;", "a,10,1,0,+,,r1;"] {
+    for entry in ["a,10,1,0;", "a,10,1,0,?,;", "a,10,1,0,+,,s;", "a,10,1,0,+,,r1;"] {
         assert_eq!(stored(entry).finished, Some(at(0x10)), "{entry}");
     }
 }

@@ -234,6 +234,14 @@ impl History {
                 .any(|&start| due <= start + HOUR && start <= time)
     }
 
+    /// Returns whether a witness would have a run's success by this time.
+    fn is_stored(&self, key: u8, due: u64, time: u64) -> bool {
+        let World { facts, rules, .. } = &self.world;
+        let is_success =
+            |(at, fact): &(u64, Fact)| *fact == Fact::Committed(key, due) && at + rules.lag < time;
+        facts.iter().any(is_success)
+    }
+
     fn check_repeats(&self) -> Result<(), String> {
         let rules = &self.world.rules;
         let mut safe = BTreeMap::new();
@@ -302,7 +310,12 @@ impl History {
             });
             let deployed = || plans().filter(|&&(since, _)| since <= time);
             let is_moved_earlier = deployed().any(|&(since, new)| {
-                let replaces = |old: Plan| old != new && old.every.next(since) < due + new.every.period / 2;
+                let replaces = |old: Plan| {
+                    let passed = old.every.last(since);
+                    let is_waiting = due < passed && !self.is_stored(key, passed, since);
+                    let planned = if is_waiting { passed } else { old.every.next(since) };
+                    old != new && planned < due + new.every.period / 2
+                };
                 new.every.last(since) == due && deployed().any(|&(_, old)| replaces(old))
             });
 

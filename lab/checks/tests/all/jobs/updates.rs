@@ -225,6 +225,24 @@ fn run_that_waits_for_a_script_is_overdue_after_a_minute() {
 }
 
 #[test]
+fn blocked_run_is_no_longer_listed_once_any_replica_has_begun_it() {
+    let long = Planned {
+        takes: secs(100),
+        ..once_at("job", 20)
+    };
+    let mut fleet = Fleet::start(1, 2, witness(), vec![long]);
+    fleet.run_until(15);
+    let lock = fleet.cluster().lock("job").acquire();
+    let guard = fleet.sim.block_on(lock).unwrap();
+    fleet.run_until(85);
+    assert_eq!(fleet.failures().jobs.count, 1);
+
+    fleet.sim.block_on(guard.release()).unwrap();
+    fleet.run_until(92);
+    assert_eq!((fleet.succeeded(), fleet.failures().jobs.count), (vec![], 0));
+}
+
+#[test]
 fn two_jobs_with_one_key_are_reported_when_their_runs_coincide() {
     let mut fleet = Fleet::start(1, 3, witness(), vec![every("job", 20), every("job", 60)]);
     fleet.run_until(15);
