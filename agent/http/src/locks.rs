@@ -2,7 +2,7 @@
 
 use crate::body::{self, Body};
 use crate::jobs::{self, Purpose};
-use crate::leases::{ClientClock, Granted, OnClose, Terms};
+use crate::leases::{ClientClock, Confirmation, Granted, OnClose, Terms};
 use crate::node::Nodes;
 use crate::problem::{Problem, Queueing};
 use crate::{Api, Caller};
@@ -20,6 +20,8 @@ use std::time::Duration;
 
 /// The allowed range of `confirm_ms`.
 const CONFIRM_MS: RangeInclusive<u64> = 100..=300_000;
+/// A client whose lock is granted this soon has only just been awake, so it may skip the confirmation.
+const PROMPT_GRANT: Duration = Duration::from_millis(100);
 /// The metadata key that marks a request which only records the end of a run.
 const LATE_RECORD: &str = "late_record";
 
@@ -47,6 +49,8 @@ struct LockRequest {
     ttl_ms: Option<u64>,
     /// The time from the grant to the first deadline, which is extended once the client confirms the grant.
     confirm_ms: Option<u64>,
+    /// Whether a plain lock that is granted promptly counts as confirmed.
+    skip_confirm: bool,
     /// Whether the client will reuse the connection after the lock has ended, and will not pass it to another
     /// process.
     reuse: bool,
@@ -156,20 +160,26 @@ pub(crate) async fn acquire(
 
     let request = LockRequest::parse(body)?;
     let plan = request.run_plan()?;
-    let terms = Terms {
+    let may_skip_confirm = request.skip_confirm && plan.is_none();
+    let mut terms = Terms {
         clock: ClientClock {
             arrived,
             now_ms: request.now_ms,
         },
         on_close,
         is_reused: request.reuse,
-        confirm_within: request.confirm_ms.map(Duration::from_millis),
+        confirmation: request.confirm_ms.map_or(Confirmation::NotAsked, |ms| {
+            Confirmation::Within(Duration::from_millis(ms))
+        }),
     };
 
     let granted = match plan {
         Some(plan) => begin_run(&api.cluster, key, request, plan).await?,
         None => Granted::Lock(take_lock(&api.cluster, key, request).await?),
     };
+    if may_skip_confirm && api.cluster.system_now().saturating_sub(arrived) <= PROMPT_GRANT {
+        terms.confirmation = Confirmation::Skipped;
+    }
     Arc::clone(&api.leases).hold(granted, terms, api)
 }
 

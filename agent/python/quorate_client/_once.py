@@ -193,7 +193,8 @@ async def _record_late(finished: Lease, waiter: Waiter, outcome: str) -> bool:
 
     The lock remains held until its lease expires. A top-priority request then acquires it ahead of the other hosts.
     """
-    options = replace(finished._options, priority=255, wait=_RECORD_TIME, inherit=False, metadata={LATE_RECORD: "true"})
+    options = replace(finished._options, agent=finished._agent, priority=255, wait=_RECORD_TIME)
+    options = replace(options, inherit=False, metadata={LATE_RECORD: "true"})
     while True:
         lease = Lease(options)
         # This loop waits for the next agent, but only for as long as the finished run's lease lasts.

@@ -49,7 +49,7 @@ from quorate_client import (  # noqa: E402
     UnavailableError,
     aio,
 )
-from quorate_client._connection import Connection, _close_idle  # noqa: E402
+from quorate_client._connection import Connection, _close_idle, request  # noqa: E402
 
 # In seconds. Longer than any step takes on a busy machine.
 TIMEOUT = 60
@@ -191,6 +191,8 @@ class ClientTest(AgentTest):
             client = start_client(self.agent.socket, "print(lock.check() > 4)")
             wait_until(lambda: len(rows("k", "waiters")) == 1, "the client waits")
             client.send_signal(signal.SIGSTOP)
+            # An earlier grant would need no confirmation.
+            time.sleep(0.2)
         try:
             quorate_client.lock("k", wait=TIMEOUT).release()
         finally:
@@ -257,6 +259,15 @@ class ClientTest(AgentTest):
     def test_socket_variable_is_trimmed(self) -> None:
         with mock.patch.dict(os.environ, QUORATE_SOCKET=f" {self.agent.socket}\r\n"):
             self.assertTrue(quorate_client.lock("trimmed").release())
+
+    def test_free_lock_needs_no_confirmation(self) -> None:
+        for agent in Agent(), self.tcp:
+            with self.subTest(agent=agent), mock.patch("quorate_client._lease.request", wraps=request) as asked:
+                for _ in range(50):
+                    with quorate_client.lock("k", agent=agent) as lock:
+                        self.assertGreater(lock.check(), 4)
+                # On a busy machine, a grant can take too long.
+                self.assertLess([call.args[2] for call in asked.call_args_list].count("PUT"), 50)
 
     def test_locks_use_connections_again(self) -> None:
         for agent in Agent(), self.tcp:
@@ -330,7 +341,7 @@ class ClientTest(AgentTest):
                 break
         self.assertTrue(lock.release())
 
-    def test_lock_fails_when_process_has_no_file_for_second_socket(self) -> None:
+    def test_run_fails_when_process_has_no_file_for_second_socket(self) -> None:
         _close_idle()
         open_socket, count = socket.socket, 0
 
@@ -341,8 +352,9 @@ class ClientTest(AgentTest):
                 raise OSError(errno.EMFILE, "Too many open files")
             return open_socket(family)
 
+        # A run is always confirmed.
         with mock.patch("socket.socket", open_one), self.assertRaises(UnavailableError) as raised:
-            quorate_client.lock("k")
+            quorate_client.once("no files", Lock.check)
         self.assertEqual(raised.exception.kind, "no-files")
 
     def test_lock_is_taken_when_signal_handler_uses_idle_connections(self) -> None:
@@ -639,6 +651,36 @@ class ClientTest(AgentTest):
     def test_limits_of_agent_are_warnings(self) -> None:
         with self.assertWarnsRegex(UserWarning, "this machine only"):
             quorate_client.lock("warned").release()
+
+
+class ResponseTest(unittest.TestCase):
+    def test_lines_and_end_are_found_however_the_response_is_split(self) -> None:
+        self.addCleanup(_close_idle)
+        for seed in range(300):
+            choices = random.Random(seed)
+            is_chunked = seed % 2 == 0
+            count = choices.randint(1, 3) if is_chunked else 1
+            sent = [{"key": "\n{" * choices.randrange(3), "number": number} for number in range(count)]
+            lines = [json.dumps(value).encode() + b"\n" for value in sent]
+            if is_chunked:
+                chunks = b"".join(b"%x\r\n%s\r\n" % (len(line), line) for line in [*lines, b""])
+                response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + chunks
+            else:
+                response = b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%s" % (len(lines[0]), lines[0])
+
+            ours, theirs = socket.socketpair()
+            with self.subTest(seed=seed), ours, theirs:
+                ours.setblocking(False)
+                connection, received = Connection(Agent()), []
+                connection._replace_socket(ours)
+                while response:
+                    self.assertIs(connection._socket, ours)
+                    response = response[theirs.send(response[: choices.randint(1, 40)]) :]
+                    received += list(iter(connection.receive, None))
+                    if received:
+                        connection.keep()
+                self.assertEqual((received, connection._socket), (sent, None))
+            _close_idle()
 
 
 class OnceTest(AgentTest):

@@ -192,6 +192,47 @@ fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
 }
 
 #[test]
+fn only_a_prompt_grant_of_a_plain_lock_skips_its_confirmation() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+
+    let ask = |key: &str, more: &str| {
+        let body = format!(r#"{{"ttl_ms":30000,"confirm_ms":4000,"skip_confirm":true{more}}}"#);
+        send(&agent, "POST", &format!("/v1/locks/{key}"), &body)
+    };
+    let grant = |stream: &_| serde_json::from_str::<Value>(&first_line(stream, "{")).expect("JSON");
+    let is_confirmed = |granted: &Value| {
+        let is_confirmed = granted["confirmed"] == true;
+        assert_eq!(
+            granted["left_ms"].as_u64() > Some(4000),
+            is_confirmed,
+            "{granted}"
+        );
+        is_confirmed
+    };
+
+    // On a busy machine, a free lock can take too long as well.
+    let attempts = (0..100).map(|number| {
+        let stream = ask(&format!("k{number}"), "");
+        (grant(&stream), stream)
+    });
+    let prompt = { attempts }.find(|(granted, _)| is_confirmed(granted));
+    let (held, _stream) = prompt.expect("a prompt grant");
+    let [key, token, secret] = ["key", "token", "secret"].map(|name| held[name].as_str().expect("a grant"));
+
+    let waiter = ask(key, "");
+    thread::sleep(Duration::from_millis(4500));
+    let release = format!("/v1/leases/{token}?secret={secret}");
+    assert_eq!(status(&agent, "DELETE", &release), "200");
+    assert!(!is_confirmed(&grant(&waiter)));
+
+    assert!(!is_confirmed(&grant(&ask(
+        "job",
+        r#","within_ms":1,"catch_up":true"#
+    ))));
+}
+
+#[test]
 fn failure_counts_as_interruption_when_lock_was_lost() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
