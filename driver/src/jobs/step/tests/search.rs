@@ -349,7 +349,8 @@ impl History {
             }
         });
         let ends = self.find(|time, fact| matches!(fact, Fact::GroupEnded(_)).then_some(time));
-        let (deployments, all_turns) = (self.deployments(), self.turns());
+        let deployments = self.deployments();
+        let all_turns = self.turns();
         let is_erased = |turn: &Turn| {
             ends.iter()
                 .any(|end| (turn.at..=turn.at + self.world.rules.lag).contains(end))
@@ -364,7 +365,8 @@ impl History {
             let Plan { key, every } = plan;
             let turns: Vec<_> = lasting.iter().filter(|turn| turn.plan == plan).collect();
             for pair in turns.windows(2) {
-                let (before, after) = (pair[0].at, pair[1].at);
+                let before = pair[0].at;
+                let after = pair[1].at;
                 for due in successors(Some(every.next(before)), |&due| Some(every.next(due)))
                     .take_while(|&due| due <= after)
                 {
