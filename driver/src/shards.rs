@@ -11,6 +11,7 @@ mod overview;
 mod owners;
 mod plan;
 mod planner;
+mod releases;
 mod replicas;
 mod running;
 mod standing;
@@ -510,6 +511,20 @@ impl ShardSet {
         };
         for_each_lock(&self.cluster, &self.name, LockFilter::new(), add).await?;
         Ok(listed)
+    }
+
+    /// Reads one shard's lock, and records its owner for requests.
+    async fn read_lock(&self, shard: &str) -> Result<ShardLock, LockError> {
+        let info = self
+            .cluster
+            .lock_info_as(Origin::Internal, self.key(shard))
+            .await?;
+        let mut lock = ShardLock::default();
+        for row in info.holders.iter().chain(&info.waiters) {
+            self.record_owner(shard, row);
+            lock.add(row);
+        }
+        Ok(lock)
     }
 
     /// Validates the set and all of its names.

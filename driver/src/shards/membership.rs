@@ -2,6 +2,7 @@
 
 use super::ShardSet;
 use super::planner::Planner;
+use super::releases::Releases;
 use super::replicas::{ReplicaInfo, Stage};
 use super::running::{Running, StopReason};
 use crate::concurrent::{first_of, unless};
@@ -82,6 +83,7 @@ impl ShardSet {
             since: None,
             set_id: self.names().id,
             stage: Stage::New,
+            releases: Releases::default(),
         };
         let mut first = self.publish(info).await?;
 
@@ -133,15 +135,16 @@ impl ShardSet {
                 } else {
                     Stage::Settled
                 };
+                let names = self.names();
                 let info = ReplicaInfo {
                     stage,
-                    set_id: self.names().id,
+                    set_id: names.id,
                     ..current
                 };
 
                 if info != current || standing.must_announce(now) {
-                    standing.on_announced(now);
-                    return info;
+                    let releases = standing.announce(now, &names);
+                    return ReplicaInfo { releases, ..info };
                 }
                 standing.next_change(now)
             };

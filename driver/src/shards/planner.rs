@@ -1,16 +1,20 @@
 //! Lists the shards' locks whenever something has changed, and starts and stops this replica's shards.
+//!
+//! While all that changes is that a few shards fail, it reads only their locks, and takes the rest from its last list.
 
 use super::replicas::{ReplicaInfo, Stage, sort_for_ties};
 use super::running::{Running, StopReason};
 use super::steps::{ListFacts, Listed, Memory, Step};
-use super::{Names, ShardSet, log};
+use super::{Names, ShardSet, log, releases};
 use crate::command::Origin;
 use crate::concurrent::first_of;
 use crate::error::LockError;
 use crate::locking::LockWatch;
 use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
 use quorate_core::internal::Backoff;
 use quorate_core::{Duration, Instant, MemberState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The pause between two lists while shards have to move. It grows while nothing changes.
@@ -30,6 +34,17 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const IDLE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(5);
 /// With fewer shards per replica, some replicas have twice the load of others, or none at all.
 const MIN_SHARDS_PER_REPLICA: usize = 2;
+/// Up to this many shards are read one by one, unless they are more than an eighth of the set.
+const MAX_SINGLE_READS: usize = 64;
+
+/// The shards' locks, as far as this replica knows them.
+struct Known {
+    listed: Listed,
+    /// When the last full list began.
+    listed_at: Instant,
+    /// The only shards that may have changed since a list found nothing to move. `None` if any may have.
+    focus: Option<BTreeSet<usize>>,
+}
 
 /// One replica's loop that collects the [`ListFacts`], and carries out the steps that follow from them.
 pub(super) struct Planner<'a> {
@@ -38,8 +53,9 @@ pub(super) struct Planner<'a> {
     names: Arc<Names>,
     /// The replicas as of the last list.
     replicas: Vec<ReplicaInfo>,
-    /// Whether the watch has reported a change since the replicas were read.
-    are_replicas_stale: bool,
+    /// The replicas as they were last read, unless the watch has reported a change since.
+    current_replicas: Option<Vec<ReplicaInfo>>,
+    known: Option<Known>,
     /// Whether the set has too few shards for these replicas, which has then been logged.
     has_too_few_shards: bool,
     /// When a failing shard next needs a list: at the end of its backoff, or of its probation elsewhere.
@@ -56,7 +72,8 @@ impl<'a> Planner<'a> {
             memory: Memory::new(&names),
             names,
             replicas: Vec::new(),
-            are_replicas_stale: true,
+            current_replicas: None,
+            known: None,
             has_too_few_shards: false,
             next_retry: None,
         }
@@ -79,13 +96,15 @@ impl<'a> Planner<'a> {
         loop {
             self.follow_names();
 
-            // Read the replicas last, because they would go stale during a long list.
             let began = cluster.instant();
-            let listed = cluster.retry(|| self.set.list(&self.names)).await?;
-            let replicas = self.current_replicas(&mut watch).await?;
+            let (replicas, mut known) = match self.read_changes(&mut watch).await? {
+                Some(read) => read,
+                None => self.list(&mut watch).await?,
+            };
             let took = (cluster.instant() - began).min(MAX_LIST_TIME);
 
-            let unsettled = self.carry_out(replicas, &listed, took);
+            let unsettled = self.carry_out(replicas, &mut known, took);
+            self.known = Some(known);
             if unsettled == last_unsettled {
                 backoff.advance();
             } else {
@@ -112,15 +131,87 @@ impl<'a> Planner<'a> {
         }
     }
 
+    async fn list(&mut self, watch: &mut LockWatch) -> Result<(Vec<ReplicaInfo>, Known), LockError> {
+        let cluster = &self.set.cluster;
+        let known = Known {
+            listed_at: cluster.instant(),
+            listed: cluster.retry(|| self.set.list(&self.names)).await?,
+            focus: None,
+        };
+
+        // Read the replicas last, because they would go stale during a long list.
+        Ok((self.current_replicas(watch).await?, known))
+    }
+
+    /// Reads the few shards that may have changed. Returns `None` if that takes a list.
+    async fn read_changes(
+        &mut self,
+        watch: &mut LockWatch,
+    ) -> Result<Option<(Vec<ReplicaInfo>, Known)>, LockError> {
+        let set = self.set;
+        let is_list_due = self.idle_list_at() <= set.cluster.instant();
+        let Some(Known {
+            mut listed,
+            listed_at,
+            focus: Some(mut focus),
+        }) = self.known.take().filter(|_| !is_list_due)
+        else {
+            return Ok(None);
+        };
+
+        let replicas = self.current_replicas(watch).await?;
+        let Some(released) = releases::between(&self.replicas, &replicas, self.names.id) else {
+            return Ok(None);
+        };
+        focus.extend(released);
+
+        let is_outside = |name: &str| {
+            self.names
+                .position(name)
+                .is_none_or(|index| !focus.contains(&index))
+        };
+        let has_lost = replicas.iter().any(|replica| replica.is_lost(&set.cluster));
+        let limit = MAX_SINGLE_READS.min(self.names.id.count / 8);
+        if focus.len() > limit || has_lost || self.running.has_request_for(is_outside) {
+            return Ok(None);
+        }
+
+        let names = &self.names.list;
+        let reads = focus
+            .iter()
+            .map(|&index| set.cluster.retry(move || set.read_lock(&names[index])));
+        for (&index, lock) in focus.iter().zip(try_join_all(reads).await?) {
+            listed.locks[index] = lock;
+        }
+        let focus = Some(focus);
+        Ok(Some((
+            replicas,
+            Known {
+                listed,
+                listed_at,
+                focus,
+            },
+        )))
+    }
+
+    /// Returns when all shards are listed even if no change is known.
+    fn idle_list_at(&self) -> Instant {
+        let shard_count = u32::try_from(self.names.id.count).unwrap_or(u32::MAX);
+        let idle_interval = IDLE_INTERVAL + IDLE_INTERVAL_PER_SHARD * shard_count;
+        self.known
+            .as_ref()
+            .map_or(Instant::ZERO, |known| known.listed_at + idle_interval)
+    }
+
     /// Returns the replicas, sorted for the plan. They are read only if the watch has reported a change.
     async fn current_replicas(&mut self, watch: &mut LockWatch) -> Result<Vec<ReplicaInfo>, LockError> {
         // One read covers all changes so far.
         while let Some(change) = watch.changed().now_or_never() {
             change?;
-            self.are_replicas_stale = true;
+            self.current_replicas = None;
         }
-        if !self.are_replicas_stale {
-            return Ok(self.replicas.clone());
+        if let Some(replicas) = &self.current_replicas {
+            return Ok(replicas.clone());
         }
 
         let set = self.set;
@@ -128,10 +219,10 @@ impl<'a> Planner<'a> {
             .cluster
             .retry(|| set.cluster.lock_info_as(Origin::Internal, set.replicas_key()))
             .await?;
-        self.are_replicas_stale = false;
 
         let mut replicas = set.replicas(&info)?;
         sort_for_ties(&mut replicas, &set.name);
+        self.current_replicas = Some(replicas.clone());
         Ok(replicas)
     }
 
@@ -158,6 +249,7 @@ impl<'a> Planner<'a> {
             self.running
                 .stop_unless(StopReason::Removed, |name| names.position(name).is_some());
             self.names = names;
+            self.known = None;
         }
     }
 
@@ -168,9 +260,7 @@ impl<'a> Planner<'a> {
         let set_id = self.names.id;
         let cluster = &set.cluster;
 
-        let shard_count = u32::try_from(set_id.count).unwrap_or(u32::MAX);
-        let idle_interval = IDLE_INTERVAL + IDLE_INTERVAL_PER_SHARD * shard_count;
-        let until = cluster.instant() + pause.unwrap_or(idle_interval);
+        let until = pause.map_or(self.idle_list_at(), |pause| cluster.instant() + pause);
         let until = self.next_retry.map_or(until, |retry| retry.min(until));
 
         loop {
@@ -181,7 +271,7 @@ impl<'a> Planner<'a> {
             };
             let replicas_changed = async {
                 watch.changed().await?;
-                self.are_replicas_stale = true;
+                self.current_replicas = None;
                 Ok(())
             };
             let changed = first_of(names_changed, replicas_changed);
@@ -201,7 +291,8 @@ impl<'a> Planner<'a> {
 
     /// Starts and stops shards according to the plan for this list, which took the time `took`. Returns the
     /// number of things that may still change.
-    fn carry_out(&mut self, replicas: Vec<ReplicaInfo>, listed: &Listed, took: Duration) -> usize {
+    fn carry_out(&mut self, replicas: Vec<ReplicaInfo>, known: &mut Known, took: Duration) -> usize {
+        let listed = &known.listed;
         let cluster = &self.set.cluster;
         let lost = replicas.iter().filter(|replica| replica.is_lost(cluster));
         let is_suspect = |replica: &ReplicaInfo| {
@@ -215,6 +306,12 @@ impl<'a> Planner<'a> {
 
         let names = &self.names.list;
         let holders = names.iter().zip(&listed.locks);
+        let failing: Vec<_> = holders
+            .map(|(name, lock)| retries.on_holder(name, lock.holder))
+            .collect();
+        let mut open: BTreeSet<_> = (0..failing.len())
+            .filter(|&index| failing[index].is_some())
+            .collect();
         let decision = self.memory.decide(&ListFacts {
             me: cluster.id(),
             now: cluster.instant(),
@@ -223,22 +320,35 @@ impl<'a> Planner<'a> {
             lost: lost.map(|replica| replica.id).collect(),
             has_suspect: self.replicas.iter().any(is_suspect),
             listed,
-            failing: holders
-                .map(|(name, lock)| retries.on_holder(name, lock.holder))
-                .collect(),
+            failing,
             took,
             kept: names.iter().map(|name| self.running.is_kept(name)).collect(),
             stopping: self.running.count_stopping(),
         });
 
-        for (name, step) in names.iter().zip(decision.steps) {
+        // The other shards may have moved since the last list, so it takes a new one to act on them.
+        let is_read = |index: &usize| known.focus.as_ref().is_none_or(|focus| focus.contains(index));
+        for (index, (name, step)) in names.iter().zip(decision.steps).enumerate() {
             match step {
+                _ if !is_read(&index) => {}
                 Step::Request { moves, source } => self.running.start(name, moves, source),
                 Step::CancelRequest => self.running.cancel_request(name),
                 Step::GiveUp => self.running.stop(name, StopReason::EvensOut),
                 Step::Wait => {}
             }
         }
+
+        let is_contained = match known.focus {
+            Some(_) => decision.moving.iter().all(is_read),
+            // A shard that was released during the list may still appear in it as held.
+            None => {
+                let released = releases::between(&self.replicas, &replicas, self.names.id);
+                open.extend(released.iter().flatten());
+                released.is_some() && decision.unsettled == 0
+            }
+        };
+        open.extend(decision.moving);
+        known.focus = is_contained.then_some(open);
 
         // However many shards are failing, they must not cause one list after another.
         let earliest = cluster.instant() + took.max(CHECK_INTERVAL);

@@ -1,6 +1,7 @@
 //! The replicas of a set of shards. Each one holds the shared lock `shards:NAME`, the *replica lock*, and
 //! describes itself in the lock's metadata.
 
+use super::releases::Releases;
 use crate::cluster::Cluster;
 use crate::locking::{LockBuilder, LockInfo, LockRow};
 use quorate_core::NodeId;
@@ -17,6 +18,7 @@ pub(super) const COUNT: &str = "count";
 const SINCE: &str = "since";
 const NAMES: &str = "names";
 const STAGE: &str = "stage";
+const RELEASED: &str = "released";
 
 /// How long a replica has taken part. Each replica declares its own stage, because a lock's age can restart
 /// under a new coordinator.
@@ -38,6 +40,7 @@ pub(super) struct ReplicaInfo {
     pub(super) since: Option<u64>,
     pub(super) set_id: SetId,
     pub(super) stage: Stage,
+    pub(super) releases: Releases,
 }
 
 /// Identifies a set of shards.
@@ -75,6 +78,9 @@ impl ReplicaInfo {
         if let Some(since) = self.since {
             request = request.metadata(SINCE, since.to_string());
         }
+        if self.releases != Releases::default() {
+            request = request.metadata(RELEASED, self.releases.to_string());
+        }
         if let Some(hash) = self.set_id.names_hash {
             request = request.metadata(NAMES, hash.to_string());
         }
@@ -99,6 +105,7 @@ impl ReplicaInfo {
                 "finishing" => Stage::Finishing,
                 _ => Stage::New,
             },
+            releases: row.get(RELEASED).and_then(Releases::parse).unwrap_or_default(),
         })
     }
 

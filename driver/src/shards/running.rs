@@ -231,10 +231,15 @@ impl Running {
 
     /// Returns whether any shard is waiting for its lock, or is being given up.
     pub(super) fn has_requests(&self) -> bool {
+        self.has_request_for(|_| true)
+    }
+
+    /// Returns the same for the shards that `select` accepts.
+    pub(super) fn has_request_for(&self, select: impl Fn(&str) -> bool) -> bool {
         lock(&self.state)
             .entries
-            .values()
-            .any(|entry| !entry.is_running || entry.stop.is_some())
+            .iter()
+            .any(|(name, entry)| (!entry.is_running || entry.stop.is_some()) && select(name))
     }
 
     /// Returns the number of shards that are requested or running.
@@ -327,7 +332,8 @@ impl Running {
                 Next::Release(release) => {
                     // The others must find the lock free when the announcement reaches them.
                     drop(guard);
-                    self.standing().on_release(self.shared.now(), release);
+                    self.standing()
+                        .on_release(self.shared.now(), Arc::clone(&name), release);
                     self.released.notify(usize::MAX);
                     break;
                 }

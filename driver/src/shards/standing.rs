@@ -4,10 +4,14 @@
 //! lock. The replica also counts as [failing](super::replicas::Stage::Failing) for a while. Otherwise it would
 //! have the fewest shards, so it would get its own back, or take over healthy ones only to fail them too.
 
+use super::Names;
+use super::releases::{MAX_NAMED, Releases};
 use quorate_core::internal::Backoff;
 use quorate_core::{Duration, Instant};
+use std::collections::VecDeque;
+use std::sync::Arc;
 
-/// The minimum time between two announcements, each of which makes all replicas list the shards.
+/// The minimum time between two announcements, each of which all replicas have to read.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a replica counts as failing so that the others take a shard that it has released.
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -33,6 +37,9 @@ pub(super) struct Standing {
     quarantined_until: Instant,
     quarantine: Backoff,
     has_news: bool,
+    release_count: usize,
+    /// The latest of the released shards, newest first.
+    released: VecDeque<Arc<str>>,
     /// The earliest time for the next announcement.
     announce_at: Instant,
 }
@@ -44,12 +51,17 @@ impl Standing {
             quarantined_until: Instant::ZERO,
             quarantine: QUARANTINE,
             has_news: false,
+            release_count: 0,
+            released: VecDeque::new(),
             announce_at: Instant::ZERO,
         }
     }
 
-    pub(super) fn on_release(&mut self, now: Instant, release: Release) {
+    pub(super) fn on_release(&mut self, now: Instant, shard: Arc<str>, release: Release) {
         self.has_news = true;
+        self.release_count += 1;
+        self.released.push_front(shard);
+        self.released.truncate(MAX_NAMED);
 
         let until = match release {
             Release::First => now + HANDOVER,
@@ -79,10 +91,11 @@ impl Standing {
         self.has_news && self.announce_at <= now
     }
 
-    /// Notes that the replica lock is being replaced, which announces all releases so far.
-    pub(super) fn on_announced(&mut self, now: Instant) {
+    /// Notes that the replica lock is being replaced, which announces all releases so far. Returns them.
+    pub(super) fn announce(&mut self, now: Instant, names: &Names) -> Releases {
         self.has_news = false;
         self.announce_at = now + ANNOUNCE_INTERVAL;
+        Releases::new(self.release_count, self.released.iter(), names)
     }
 
     /// Returns the next time after `now` at which `is_failing` or `must_announce` changes by itself.
@@ -105,7 +118,7 @@ mod tests {
     fn quarantine_doubles_once_per_round_and_is_forgiven() {
         let mut standing = Standing::new();
         for (now, end) in [(100, 105), (101, 105), (105, 115), (116, 136), (196, 201)] {
-            standing.on_release(at(now), Release::WasHealthy);
+            standing.on_release(at(now), "0".into(), Release::WasHealthy);
             assert!(standing.is_failing(at(end - 1)) && !standing.is_failing(at(end)));
         }
     }
@@ -113,13 +126,13 @@ mod tests {
     #[test]
     fn repeated_releases_are_only_announced_and_not_too_often() {
         let mut standing = Standing::new();
-        standing.on_release(at(1), Release::Repeated);
+        standing.on_release(at(1), "0".into(), Release::Repeated);
         assert!(standing.must_announce(at(1)) && !standing.is_failing(at(1)));
 
-        standing.on_announced(at(1));
+        assert_eq!(standing.announce(at(1), &Names::numbered(1)).to_string(), "1,0");
         assert_eq!(standing.next_change(at(1)), None);
 
-        standing.on_release(at(1), Release::Repeated);
+        standing.on_release(at(1), "0".into(), Release::Repeated);
         assert!(!standing.must_announce(at(1)));
         assert_eq!(standing.next_change(at(1)), Some(at(1) + ANNOUNCE_INTERVAL));
     }

@@ -115,6 +115,8 @@ pub(super) struct Decision {
     pub(super) unowned: usize,
     /// The number of shards that have to move, and of replicas that may soon cause a move.
     pub(super) unsettled: usize,
+    /// The shards that have to move.
+    pub(super) moving: Vec<usize>,
     /// When the step for a failing shard changes by itself.
     pub(super) next_retry: Option<Instant>,
 }
@@ -240,7 +242,9 @@ impl Memory {
         // A death is over once every shard has a live owner again.
         self.has_death &= unowned > 0;
 
-        let moving = shards.iter().zip(&plan).filter(|&(shard, &id)| shard.owner != id);
+        let targets = planned.iter().zip(&plan);
+        let moving = targets.filter(|&(&index, &id)| all_shards[index].owner != id);
+        let moving: Vec<_> = moving.map(|(&index, _)| index).collect();
         // A replica with other names can give up a shard at any time.
         let differing = facts
             .replicas
@@ -250,7 +254,8 @@ impl Memory {
         Decision {
             steps,
             unowned,
-            unsettled: moving.count() + differing.count() + facts.lost.len(),
+            unsettled: moving.len() + differing.count() + facts.lost.len(),
+            moving,
             next_retry: facts.next_retry(),
         }
     }

@@ -44,6 +44,7 @@ fn decide(memory: &mut Memory, list: List) -> Decision {
     for word in list.replicas.split(' ') {
         let id = id(word.as_bytes()[0]);
         let mut replica = ReplicaInfo {
+            releases: Default::default(),
             id,
             since: None,
             set_id,
