@@ -14,6 +14,8 @@ use std::task::{Poll, Waker};
 /// How long the relay may take, after which the driver wakes the tasks itself. They may be on other threads, and
 /// the application's runtime may even be blocked until one of them has finished.
 const RELAY_WITHIN: Duration = Duration::from_millis(2);
+/// From this many wake-ups on, a pass counts as busy.
+const BUSY: usize = 4;
 
 thread_local! {
     /// The wake-ups of the pass that is running on this thread.
@@ -23,8 +25,8 @@ thread_local! {
 
 #[derive(Default)]
 struct Pass {
-    /// The first wake-up is not delayed, because it is often the only one.
-    has_woken: bool,
+    /// Whether the next wake-up waits for the end of the pass. The first is often the only one, so it usually does not.
+    collects: bool,
     wakers: Vec<Waker>,
 }
 
@@ -35,10 +37,10 @@ pub(crate) fn wake(waker: Waker) {
     // This fails only while the thread exits, when no pass is running.
     let _ = PASS.try_with(|pass| {
         if let Some(pass) = &mut *pass.borrow_mut() {
-            if pass.has_woken {
+            if pass.collects {
                 pass.wakers.extend(waker.take());
             }
-            pass.has_woken = true;
+            pass.collects = true;
         }
     });
 
@@ -66,6 +68,8 @@ pub(crate) struct Wakeups {
     deadline: Option<Instant>,
     /// Whether the relay has missed a deadline, and has not run since.
     is_late: bool,
+    /// Whether the last pass with wake-ups had many. Waking the runtime early would then only wake it twice.
+    is_busy: bool,
 }
 
 impl Wakeups {
@@ -76,6 +80,7 @@ impl Wakeups {
             batch: Arc::clone(&batch),
             deadline: None,
             is_late: false,
+            is_busy: false,
         };
 
         let relay = poll_fn(move |cx| {
@@ -93,13 +98,19 @@ impl Wakeups {
     }
 
     pub(crate) fn begin_pass(&self) {
-        PASS.with(|pass| pass.replace(Some(Pass::default())));
+        let next = Pass {
+            collects: self.is_busy,
+            wakers: Vec::new(),
+        };
+        PASS.with(|pass| pass.replace(Some(next)));
     }
 
     /// Hands the wake-ups of this pass to the relay, or performs them if the relay is late.
     pub(crate) fn end_pass(&mut self, now: Instant) {
         let mut wakers = end_collecting();
-        if wakers.is_empty() && self.deadline.is_none() {
+        if !wakers.is_empty() {
+            self.is_busy = wakers.len() >= BUSY;
+        } else if self.deadline.is_none() {
             return;
         }
 

@@ -73,7 +73,7 @@ impl<I: Io> Driver<I> {
 
         // Work that has just ended may have queued releases, replies and values. The deadline is for work
         // that outlasts the limit and keeps producing more.
-        let is_flushed = self.flush() && !self.messages.mailboxes().has_outputs();
+        let is_flushed = self.flush(self.io.now()) && !self.messages.mailboxes().has_outputs();
         let now = self.io.now();
         if now >= limit {
             self.shutdown.flush_deadline.get_or_insert(now + FLUSH_GRACE);

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 /// Methods for simulators. They require the `simulation` feature.
 impl<I: Io> Driver<I> {
-    /// Runs the next step of a pass: gives the node one input or one batch of datagrams, or lets it send.
+    /// Runs the next step of a pass: gives the node one input or one batch of them, or lets it send.
     ///
     /// - `None`: the pass continues with the next call.
     /// - `Some(Poll::Pending)`: the pass has ended. The task will be woken for the next one.
