@@ -2,6 +2,7 @@
 
 mod addr;
 mod backoff;
+mod churn;
 mod duration;
 mod error;
 mod histogram;
@@ -30,6 +31,7 @@ pub use time::{Duration, Instant, WallTime};
 pub use usage::{Usage, UsageRow};
 
 pub(crate) use addr::{canonical, is_shareable};
+pub(crate) use churn::ChurnMap;
 pub(crate) use id_map::{Id, IdMap};
 pub(crate) use record_version::RecordVersion;
 pub(crate) use sharing::{FairQueue, Turn};

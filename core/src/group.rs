@@ -33,7 +33,7 @@ use crate::config::{Config, LockMode, Role};
 use crate::context::{BadFrame, Context};
 use crate::crypto::{Rng, Stream};
 use crate::event::LeaveReason;
-use crate::locks::{Actions, Drift, LockLimits, Service, is_readable};
+use crate::locks::{Backlog, Drift, LockLimits, Service};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, Term, codec};
 use crate::stats::DropReason;
 use crate::status::{ConsensusStatus, Member};
@@ -112,6 +112,8 @@ impl CurrentState {
 #[derive(Debug)]
 struct Wakeup {
     at: Instant,
+    /// When it next has more to do than passing on calls and entries.
+    duties_at: Instant,
     /// Whether it must run immediately, because a change may have made further steps due.
     is_due: bool,
     /// When it last ran.
@@ -125,6 +127,7 @@ impl Wakeup {
         Self {
             // The first announcement is due.
             at: now,
+            duties_at: now,
             is_due: false,
             handled_at: now,
             wait_began: false,
@@ -292,7 +295,7 @@ impl Participant {
             self.current.repair.on_kept(cx.now, &mut self.locks, from, end);
         } else {
             let envelope = codec::read_envelope(from, self.locks.raft().id().node, kind, body)
-                .filter(|envelope| is_readable(&envelope.message))
+                .filter(|envelope| self.locks.read_entries(&envelope.message))
                 .ok_or(BadFrame)?;
 
             // SAFETY (observers): observers hold no seat, and their messages do not count.
@@ -340,7 +343,7 @@ impl Participant {
         };
 
         let term_before = view.raft.term();
-        let mut actions = Actions::default();
+        let mut actions = self.calls.spare_actions();
         self.locks.receive(cx.now, envelope, observed, &mut actions);
 
         match stance {
@@ -357,6 +360,7 @@ impl Participant {
 
         self.track_received(cx, envelope, term_before);
         self.track_replies(cx, envelope, &actions.sends);
+        self.send_echoes(cx, envelope, &actions.sends);
         self.apply(cx, actions);
     }
 
@@ -424,7 +428,7 @@ impl Participant {
         cx: &mut Context<'_>,
         step: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> T,
     ) -> T {
-        let mut actions = Actions::default();
+        let mut actions = self.calls.spare_actions();
         let result = self.locks.drive(cx.now, &mut actions, step);
         self.apply(cx, actions);
         result
@@ -444,6 +448,7 @@ impl Participant {
         if !state.has_phase_of(&before) {
             self.current.phase = Phase::begin(view!(self, cx));
             self.current.repair = Repair::default();
+            self.calls.backlog = Backlog::default();
 
             // An elected leader has to read the record first. A group's creator has only just written it.
             if state.leads && state.group == before.group {
@@ -531,20 +536,25 @@ impl Participant {
             self.failover.poll_timeout(),
             replace_group_at,
             self.witness.poll_timeout(view, self.situation()),
-            self.calls.client.poll_timeout(),
             self.leases_timeout(now),
             self.current.repair.poll_timeout().map(|at| at.max(now)),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
         ];
 
         // The announcement timer is always running, so there is always a next wake-up.
-        let is_due = self.wakeup.is_due || view.raft.has_unsent();
-        let latest = if is_due {
+        let latest = if self.wakeup.is_due {
             now
         } else {
             self.gossip.announcer.poll_timeout()
         };
-        self.wakeup.at = deadlines.into_iter().flatten().fold(latest, Instant::min);
+        self.wakeup.duties_at = deadlines.into_iter().flatten().fold(latest, Instant::min);
+
+        let has_traffic = self.locks.has_batch() || view.raft.has_unsent() || self.has_backlog_due();
+        let traffic = [has_traffic.then_some(now), self.calls.client.poll_timeout()];
+        self.wakeup.at = traffic
+            .into_iter()
+            .flatten()
+            .fold(self.wakeup.duties_at, Instant::min);
     }
 
     /// Returns when to call `handle_timeout` next.

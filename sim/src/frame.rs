@@ -37,9 +37,9 @@ impl FrameType {
         // Locks.
         "lock-call", "lock-reply", "relay", "relayed",
         "acquire", "wait", "renew", "raise", "release", "cancel", "revoke", "list", "watch", "read-run", "record-run",
-        "handed-over",
+        "handed-over", "withdraw",
         "granted", "queued", "denied", "unknown", "renewed", "raised", "not-held", "stop", "released", "cancelled", "revoked",
-        "page", "watched", "elsewhere", "run-read", "recorded",
+        "page", "watched", "elsewhere", "busy", "run-read", "recorded",
         // Writes that name a standby, remove that name, or promote the standby.
         "naming", "unnaming", "promotion",
     ];
@@ -111,7 +111,8 @@ impl FrameType {
 const fn name_of(message: &LockMessage) -> &'static str {
     match message {
         LockMessage::Call(call) => match call {
-            LockCall::Acquire { .. } => "acquire",
+            LockCall::Acquire { .. } | LockCall::Acquires { .. } => "acquire",
+            LockCall::Withdraw { .. } => "withdraw",
             LockCall::Wait { .. } => "wait",
             LockCall::Renew { .. } => "renew",
             LockCall::Raise { .. } => "raise",
@@ -127,6 +128,7 @@ const fn name_of(message: &LockMessage) -> &'static str {
         LockMessage::Reply(reply) => match reply {
             LockReply::Granted(_) => "granted",
             LockReply::Elsewhere => "elsewhere",
+            LockReply::Busy => "busy",
             LockReply::Queued { .. } => "queued",
             LockReply::Denied { .. } => "denied",
             LockReply::Unknown { .. } => "unknown",

@@ -6,6 +6,8 @@ use core::str::FromStr;
 /// Identifies a process with 128 random bits drawn at startup. A restarted process is a new node with a new
 /// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+// The alignment of `u128` would add padding to every id of a replica or group.
+#[repr(Rust, packed(8))]
 pub struct NodeId(pub(crate) u128);
 
 impl NodeId {
@@ -30,7 +32,7 @@ impl NodeId {
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
+        write!(f, "{:032x}", { self.0 })
     }
 }
 

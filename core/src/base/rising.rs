@@ -5,6 +5,7 @@
 use alloc::collections::{BTreeMap, VecDeque};
 use core::fmt;
 use core::hash::{Hash, Hasher};
+use core::sync::atomic::{AtomicU8, Ordering};
 
 /// Maximum number of entries outside the tree, which bounds how many bytes one change can move. Counting the
 /// entry being inserted, the queue needs a capacity of 128.
@@ -43,6 +44,17 @@ pub struct RisingMap<K, V> {
     older: BTreeMap<K, V>,
     /// Sorted by key.
     recent: VecDeque<(K, V)>,
+    last_found: Hint,
+}
+
+/// The position in the queue at which a search has last ended. It is atomic only so that a lookup can take `&self`.
+#[derive(Default)]
+struct Hint(AtomicU8);
+
+impl Clone for Hint {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
 }
 
 impl<K, V> Default for RisingMap<K, V> {
@@ -50,6 +62,7 @@ impl<K, V> Default for RisingMap<K, V> {
         Self {
             older: BTreeMap::new(),
             recent: VecDeque::new(),
+            last_found: Hint::default(),
         }
     }
 }
@@ -65,8 +78,24 @@ impl<K: Copy + Ord, V> RisingMap<K, V> {
             (_, Some((last, _))) if last == key => Ok(self.recent.len() - 1),
             (_, Some((last, _))) if last < key => Err(self.recent.len()),
             (None, _) => Err(0),
-            _ => self.recent.binary_search_by_key(key, |&(key, _)| key),
+            _ => self.search(key),
         }
+    }
+
+    /// The calls in a batch use consecutive keys, so this first tries the latest position and the next one.
+    fn search(&self, key: &K) -> Result<usize, usize> {
+        let last_found = usize::from(self.last_found.0.load(Ordering::Relaxed));
+        let has_key = |position| self.recent.get(position).is_some_and(|(other, _)| other == key);
+        let position = if has_key(last_found) {
+            last_found
+        } else if has_key(last_found + 1) {
+            last_found + 1
+        } else {
+            self.recent.binary_search_by_key(key, |&(key, _)| key)?
+        };
+
+        self.last_found.0.store(position as u8, Ordering::Relaxed);
+        Ok(position)
     }
 
     #[inline]
@@ -129,6 +158,14 @@ impl<K: Copy + Ord, V> RisingMap<K, V> {
         }
     }
 
+    pub fn pop_first(&mut self) -> Option<(K, V)> {
+        if self.older.is_empty() {
+            self.recent.pop_front()
+        } else {
+            self.older.pop_first()
+        }
+    }
+
     pub fn len(&self) -> usize {
         self.older.len() + self.recent.len()
     }
@@ -172,6 +209,7 @@ impl<K: Copy + Ord, V> FromIterator<(K, V)> for RisingMap<K, V> {
         Self {
             older: entries.into_iter().collect(),
             recent: VecDeque::new(),
+            last_found: Hint::default(),
         }
     }
 }
@@ -225,9 +263,7 @@ impl<K: Copy + Ord> RisingSet<K> {
     }
 
     pub fn pop_first(&mut self) -> Option<K> {
-        let first = self.first()?;
-        self.remove(&first);
-        Some(first)
+        self.0.pop_first().map(|(key, ())| key)
     }
 
     pub fn len(&self) -> usize {

@@ -4,6 +4,7 @@
 //!
 //! See `docs/design/group.md#lock-calls`.
 
+pub(super) mod echo;
 mod relay;
 
 use super::founding;
@@ -16,30 +17,51 @@ use crate::context::{BadFrame, Context};
 use crate::crypto::Rng;
 use crate::event::{Event, LeaveReason};
 use crate::locks::{
-    Actions, CatchUp, Client, DepartedOwners, LockError, LockEvent, LockLimits, LockMessage, LostReason,
-    Service,
+    Actions, Backlog, CatchUp, Client, DepartedOwners, LockError, LockEvent, LockLimits, LockMessage,
+    LostReason, Service,
 };
 use crate::raft::Envelope;
 use alloc::vec::Vec;
 use relay::Routes;
 pub(super) use relay::on_relay;
 
+/// Number of [`Actions`] that are kept for reuse: one for each level of nested calls.
+const MAX_SPARE_ACTIONS: usize = 4;
+/// Maximum number of items that each of them has room for.
+const MAX_SPARE_CAPACITY: usize = 512;
+
 /// This node's lock client, and the state of the calls that pass through this node.
 #[derive(Debug)]
 pub(super) struct LockTraffic {
     pub(super) client: Client,
+    pub(super) backlog: Backlog,
     pub(super) catch_up: CatchUp,
     routes: Routes,
     departed_owners: DepartedOwners,
+    /// Empty actions, whose buffers are reused.
+    spare_actions: Vec<Actions>,
 }
 
 impl LockTraffic {
     pub(super) fn new(limits: LockLimits) -> Self {
         Self {
             client: Client::new(limits),
+            backlog: Backlog::default(),
             catch_up: CatchUp::default(),
             routes: Routes::default(),
             departed_owners: DepartedOwners::default(),
+            spare_actions: Vec::new(),
+        }
+    }
+
+    pub(super) fn spare_actions(&mut self) -> Actions {
+        self.spare_actions.pop().unwrap_or_default()
+    }
+
+    /// Keeps empty actions for reuse, unless a burst has made them large.
+    pub(super) fn recycle(&mut self, actions: Actions) {
+        if self.spare_actions.len() < MAX_SPARE_ACTIONS && actions.capacity() <= MAX_SPARE_CAPACITY {
+            self.spare_actions.push(actions);
         }
     }
 
@@ -160,13 +182,14 @@ impl LockTraffic {
 
     pub(super) fn usage(&self, usage: &mut Usage) {
         self.routes.usage(usage);
+        self.backlog.usage(usage);
         self.catch_up.usage(usage);
     }
 }
 
 /// Emits lock events and counts them.
-pub(super) fn report_events(cx: &mut Context<'_>, events: Vec<LockEvent>) {
-    for event in events {
+pub(super) fn report_events(cx: &mut Context<'_>, events: &mut Vec<LockEvent>) {
+    for event in events.drain(..) {
         let count = match event {
             LockEvent::Granted { .. } => Some(&mut cx.stats.locks_granted),
             LockEvent::Renewed { .. } => Some(&mut cx.stats.locks_renewed),

@@ -23,6 +23,8 @@ pub(super) struct ReplicaState {
     pub(super) is_open: bool,
     /// Whether the replica may grant locks if it leads.
     pub(super) has_mandate: bool,
+    /// Whether the group answers queries about jobs.
+    has_runs: bool,
     pub(super) fresh: bool,
     seated: bool,
 }
@@ -39,6 +41,7 @@ impl ReplicaState {
             serves: view.raft.log().and_then(|log| log.term(view.raft.commit())) == Some(view.raft.term()),
             is_open: view.raft.has_opened(),
             has_mandate: view.locks.has_mandate(view.now),
+            has_runs: view.locks.table().is_handed_over(),
             fresh: founding::is_fresh(view),
             seated: view.raft.is_seated(),
         }
@@ -54,6 +57,7 @@ impl ReplicaState {
         (self.serves && !before.serves)
             || (self.is_open && !before.is_open)
             || (self.has_mandate && !before.has_mandate)
+            || (self.has_runs && !before.has_runs)
     }
 
     /// Returns whether other nodes may be waiting for the change from the state `before` to this state.

@@ -15,7 +15,7 @@ use super::leader::{self, Conditions, Leader};
 use super::leaving::{self, Leaving};
 use super::view::View;
 use super::{Participant, Phase};
-use crate::base::Instant;
+use crate::base::{Duration, Instant};
 use crate::config::{Config, LockMode};
 use crate::context::Context;
 use crate::event::{AbandonReason, ClusterEvent};
@@ -23,6 +23,9 @@ use crate::locks::Actions;
 use crate::log::debug;
 use crate::raft::{BootstrapError, Replica, SeatChange};
 use alloc::vec::Vec;
+
+/// How often a busy node runs all of its duties. Those without a timer of their own would otherwise wait for a heartbeat.
+const DUTIES_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Borrows a participant's [`View`]. Unlike a method, this leaves the other fields free to be mutated.
 macro_rules! view {
@@ -55,8 +58,20 @@ impl Participant {
         if self.wakeup.at > now {
             return;
         }
+
+        if self.has_only_traffic(now) {
+            self.resume_backlog(cx);
+            self.run_client_timers(cx);
+            self.drive(cx, Replica::flush);
+            self.handle_changes(cx);
+            return;
+        }
         self.wakeup.is_due = false;
         self.wakeup.handled_at = now;
+
+        // The steps below compare the followers' logs with the whole of this one.
+        self.resume_backlog(cx);
+        self.locks.append_batch();
 
         // **SAFETY (grace)** The call that created the entry may have read the clock long before it did so.
         // This call's reading is newer than the entry, so the wait counts from here.
@@ -99,6 +114,7 @@ impl Participant {
             self.run_client_timers(cx);
         }
         self.run_lease_timers(cx);
+        self.locks.append_batch();
         self.advance_leaving(cx);
         self.run_witness_timers(cx);
 
@@ -106,6 +122,16 @@ impl Participant {
         self.drive(cx, Replica::flush);
         self.handle_changes(cx);
         self.announce_if_due(cx);
+    }
+
+    /// Returns whether an open group has nothing due but its calls and entries, as in most passes of a busy node.
+    fn has_only_traffic(&self, now: Instant) -> bool {
+        let is_steady = self.current.replica.is_open && self.leaving.is_none() && !self.wakeup.wait_began;
+        let duties_at = self
+            .wakeup
+            .duties_at
+            .min(self.wakeup.handled_at + DUTIES_INTERVAL);
+        is_steady && !self.wakeup.is_due && now < duties_at
     }
 
     /// Runs the bootstrap while this node has no group.

@@ -348,8 +348,7 @@ mod tests {
             leader.at(at(91), |state, cx| acquire(state, cx, request, relayed));
         }
         leader.run_timers(at(92));
-        let log_and_locks =
-            |leader: &Tested| (leader.raft().last(), leader.state.locks.table().locks().len());
+        let log_and_locks = |leader: &Tested| (leader.raft().last(), leader.state.locks.table().lock_count());
         let before = log_and_locks(&leader);
         assert_eq!(before.1, 2);
 

@@ -97,6 +97,11 @@ pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message
             LockCall::Acquire {
                 request, lowest_open, ..
             }
+            | LockCall::Acquires {
+                first: request,
+                lowest_open,
+                ..
+            }
             | LockCall::Cancel { request, lowest_open },
         ) => lowest_open <= request,
         LockMessage::Call(_) => true,

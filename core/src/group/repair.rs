@@ -242,6 +242,7 @@ mod tests {
             assert_eq!(repair.take_early(state.locks.raft()), None);
             // Any entry closes the gap.
             state.locks.end_handover(None);
+            state.locks.append_batch();
             assert_eq!(repair.take_early(state.locks.raft()), Some(early));
         });
     }

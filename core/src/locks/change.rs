@@ -1,15 +1,13 @@
-//! Changes to the lock table, which are stored as log entries, and their effects.
+//! Changes to the lock table, which are stored in log entries, and their effects.
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::runs::RunBatch;
 use crate::base::{NodeId, RaftId};
-use crate::raft::{Command, Message};
-use crate::wire::{Wire as _, wire};
-use alloc::vec::Vec;
+use crate::wire::wire;
 
-/// Log entry that changes the lock table. Applying an entry a second time has no effect.
+/// A change to the lock table. Applying it a second time has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Change {
     /// Grants the request if the lock is free, otherwise queues or denies it.
@@ -161,29 +159,29 @@ impl Change {
         }
     }
 
-    /// Returns the bytes of the log entry.
-    pub fn to_entry(&self) -> Vec<u8> {
-        let mut data = Vec::with_capacity(self.wire_len());
-        self.put(&mut data);
-        data
+    /// Returns the client that is waiting for the result of this change.
+    pub const fn waiting_client(&self) -> Option<RaftId> {
+        match *self {
+            Self::Acquire { owner, .. } | Self::Grant { owner, .. } | Self::Release { owner, .. } => {
+                Some(owner)
+            }
+            _ => None,
+        }
     }
 
-    /// Decodes the bytes of a log entry. `None` if they are malformed.
-    pub fn from_entry(data: &[u8]) -> Option<Self> {
-        Self::decode_exact(data).ok()
+    /// Returns the client that repeats its call unless it learns the result, if this change says all that a reply would.
+    pub(super) const fn sure_reader(&self) -> Option<RaftId> {
+        match *self {
+            Self::Acquire {
+                owner,
+                ref spec,
+                offer,
+                ..
+            } if offer.lease == spec.ttl => Some(owner),
+            Self::Release { owner, .. } => Some(owner),
+            _ => None,
+        }
     }
-}
-
-/// Returns whether this node can apply all entries of a message. It must not store an unknown change: if it
-/// skipped one, its table would differ from those of replicas that know the change.
-pub(crate) fn is_readable(message: &Message) -> bool {
-    let Message::Append { entries, .. } = message else {
-        return true;
-    };
-    entries.iter().all(|entry| match &entry.command {
-        Command::Data(data) => Change::from_entry(data).is_some(),
-        _ => true,
-    })
 }
 
 /// Effect of a [`Change`].

@@ -7,12 +7,13 @@
 
 mod acquires;
 mod burst;
+mod clock;
 mod commands;
+mod flights;
 mod leases;
 mod lines;
 mod link;
 mod pager;
-mod parking;
 mod pending;
 mod queries;
 mod records;
@@ -20,15 +21,17 @@ mod releases;
 mod replies;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use super::Actions;
+use super::call::LockCall;
 use super::error::LockError;
 use super::key::Key;
 use super::limits::LockLimits;
 use super::numbers::{LockId, RequestNumber, Token};
 use super::outcome::LostReason;
 use super::runs::{RunBatch, Runs};
-use crate::base::{Backoff, Duration, GroupId, Instant, NodeId, RaftId};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, earliest};
 use acquires::Acquires;
 use leases::LocalLeases;
 use link::Link;
@@ -36,11 +39,10 @@ use queries::Queries;
 use records::Records;
 use releases::Releases;
 
-/// Initial interval between retransmissions of a call. It is shorter if the leader is known to be fast.
+/// Interval before the first retransmission of a call, until the path to the leader has been measured.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
-/// Maximum interval between retransmissions of a call.
+/// Maximum interval between retransmissions of a call, unless an answer takes longer.
 const MAX_RESEND_AFTER: Duration = Duration::from_secs(1);
-const RESEND_BACKOFF: Backoff = Backoff::new(RESEND_AFTER, MAX_RESEND_AFTER);
 
 /// The lock client of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
@@ -79,7 +81,7 @@ impl Client {
             return;
         }
 
-        self.link = Link::new(leader);
+        self.link.set_leader(leader);
         self.resend(now);
     }
 
@@ -91,6 +93,7 @@ impl Client {
 
     /// Makes all outstanding calls due, because the leader has either not received them or dropped them.
     pub(crate) fn resend(&mut self, now: Instant) {
+        self.link.clock.reset_backoff();
         self.leases.resend(now);
         self.acquires.resend(now);
         self.releases.resend(now);
@@ -101,20 +104,14 @@ impl Client {
     /// Ends expired leases and requests, and sends the calls that are due.
     pub fn handle_timeout(&mut self, now: Instant, out: &mut Actions) {
         self.expire_leases(now, out);
-        self.acquires.expire(now, &self.link, out);
+        self.acquires.expire(now, &mut self.link, out);
         self.releases.expire(now, out);
 
         self.leases.send_due(now, out);
 
-        // Releases go first, because the next request may be for the same lock.
-        if self.link.leader().is_some() {
-            self.releases.expedite(now, self.acquires.due_keys(now));
-        }
-        self.releases.send_due(now, &self.records, out);
-
-        self.acquires.send_due(now, &self.link, out);
-        self.queries.send_due(now, out);
-        self.records.send_due(now, out);
+        self.send_requests(now, out);
+        self.records.send_due(now, &mut self.link, out);
+        self.queries.send_due(now, &mut self.link, out);
 
         // If the leader does not answer directly in time, later calls are relayed.
         if !out.calls.is_empty() {
@@ -122,16 +119,31 @@ impl Client {
         }
     }
 
+    /// Sends the releases and acquires that are due. Releases go first, because an acquire may be for the same lock.
+    fn send_requests(&mut self, now: Instant, out: &mut Actions) {
+        let start = out.calls.len();
+        self.acquires.send_due(now, &mut self.link, out);
+        for call in &out.calls[start..] {
+            if let LockCall::Acquire { spec, .. } = call {
+                self.releases.expedite(now, &spec.key, &mut self.link);
+            }
+        }
+
+        let acquires = out.calls.len() - start;
+        self.releases.send_due(now, &self.records, &mut self.link, out);
+        out.calls[start..].rotate_left(acquires);
+    }
+
     /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let times = [
             self.leases.next_timeout(),
-            self.acquires.next_timeout(),
-            self.releases.next_timeout(),
-            self.queries.next_timeout(),
-            self.records.next_timeout(),
+            self.acquires.next_timeout(&self.link),
+            self.releases.next_timeout(&self.link),
+            self.queries.next_timeout(&self.link),
+            self.records.next_timeout(&self.link),
         ];
-        times.into_iter().flatten().min()
+        times.into_iter().fold(None, earliest)
     }
 
     fn expire_leases(&mut self, now: Instant, out: &mut Actions) {
@@ -143,7 +155,7 @@ impl Client {
     /// Starts asking the group to release a lock. `key` is `None` if this client does not know the key.
     fn release_token(&mut self, now: Instant, token: Token, key: Option<Key>) {
         debug_assert!(!self.leases.contains(token), "the local lease ends first");
-        self.releases.insert(now, token, key, &self.link);
+        self.releases.insert(now, token, key, &mut self.link);
     }
 
     /// **SAFETY (abandon)** Tells all holders to stop, because the replica is ending. Each local lease
@@ -152,8 +164,8 @@ impl Client {
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         self.expire_leases(now, out);
         self.leases.abandon(None, reason, out);
-        self.releases.abandon(out);
-        self.acquires.abandon(now);
+        self.releases.abandon(now, &mut self.link, out);
+        self.acquires.abandon(now, &mut self.link);
     }
 
     /// Tells the holders of all other groups to stop, because `group` has taken their place.
@@ -164,9 +176,10 @@ impl Client {
     /// Tells all holders to stop, and fails all requests. The node leaves once the locks are released.
     pub fn leave(&mut self, now: Instant, out: &mut Actions) {
         self.leases.stop_all(LostReason::Leaving, out);
-        self.acquires.fail_all(now, LockError::Leaving, &self.link, out);
-        self.queries.fail_all(LockError::Leaving, out);
-        self.queries = Queries::default();
+        self.acquires
+            .fail_all(now, LockError::Leaving, &mut self.link, out);
+        self.queries
+            .fail_all(now, LockError::Leaving, &mut self.link, out);
     }
 
     /// Fails the requests that no leader can answer, because there is no quorum.
@@ -175,7 +188,7 @@ impl Client {
     /// unless it is `certain` that no more voters will be found.
     pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut Actions) {
         self.acquires
-            .fail_unanswered(now, error, certain, &self.link, out);
+            .fail_unanswered(now, error, certain, &mut self.link, out);
     }
 
     /// Keeps the run records of a replica that is ending, for the next group.
@@ -189,7 +202,7 @@ impl Client {
 
     /// Sets the group that receives this process's run records, and whether its leader is waiting for them.
     pub(crate) fn hand_over_to(&mut self, now: Instant, group: Option<GroupId>, is_awaited: bool) {
-        self.records.set_target(now, group, is_awaited);
+        self.records.set_target(now, group, is_awaited, &mut self.link);
     }
 
     /// Returns whether this process has records that the group has not committed.

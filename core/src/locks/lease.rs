@@ -18,8 +18,8 @@ use super::key::Key;
 use super::limits::LockLimits;
 use super::list::{LockCursor, LockFilter};
 use super::numbers::{ClientRequest, RequestNumber, SentAt, Token};
-use super::table::{Holder, Table};
-use crate::base::{Duration, Instant, RaftId, RisingMap, RisingSet};
+use super::table::{Holder, Lock, Table};
+use crate::base::{ChurnMap, Duration, Instant, RaftId, RisingMap, RisingSet};
 use crate::log::debug;
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -35,6 +35,8 @@ const MAX_PENDING: usize = 4096;
 const MAX_PENDING_PAGES: usize = 1024;
 /// Maximum number of pages that the lists of one round get in addition to their first pages.
 const MAX_EXTRA_PAGES: usize = 512;
+/// The units of an exclusive holder.
+const EXCLUSIVE: u32 = u32::MAX;
 /// How often a revocation is resent to the holder.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
@@ -77,8 +79,10 @@ pub(crate) struct LeaseContext<'a> {
     /// **SAFETY (cap)** The longest lease that a reply may promise right now, in milliseconds. `None` without
     /// a mandate: the leader then grants and renews nothing, and answers no queries.
     pub(crate) cap: Option<u32>,
-    /// The number of tokens below the ceiling that no entry already in the log can use up.
+    /// The number of tokens below the ceiling that no unapplied change can use up.
     pub(crate) spare_tokens: u64,
+    /// A client that finds the result of the change that is being applied in its own log, and needs no reply.
+    pub(crate) log_reader: Option<RaftId>,
 }
 
 impl<'a> LeaseContext<'a> {
@@ -189,7 +193,7 @@ pub(super) struct LogState {
     pub(super) round: Round,
     /// Whether the group grants locks as of the last log entry.
     pub(super) open: bool,
-    /// Whether too many entries are waiting for a quorum.
+    /// Whether too many changes are waiting for a quorum.
     pub(super) full: bool,
 }
 
@@ -203,9 +207,9 @@ pub struct Leases {
     /// **SAFETY (ended)** Tokens whose end has been appended to the log, with their units. They are still in
     /// the table, but their leases are never renewed again.
     ended: RisingMap<Token, u32>,
-    /// Sum of the units in `ended`, by lock.
+    /// Sum of the units in `ended`, by lock. Exclusive holders are left out, because each is its lock's only one.
     ended_units: BTreeMap<Key, u64>,
-    appended: BTreeMap<ClientRequest, AppendedAcquire>,
+    appended: ChurnMap<ClientRequest, AppendedAcquire>,
     waiting: BTreeMap<ClientRequest, WaiterState>,
     /// The waiters, ordered by when they are dropped.
     waiters_due: BTreeSet<(Instant, ClientRequest)>,
@@ -298,7 +302,9 @@ impl Leases {
         };
 
         // The table now counts these units as free, so they must not be counted a second time.
-        if let Some(ended_units) = self.ended_units.get_mut(key) {
+        if units < EXCLUSIVE
+            && let Some(ended_units) = self.ended_units.get_mut(key)
+        {
             *ended_units -= u64::from(units);
             if *ended_units == 0 {
                 self.ended_units.remove(key);
@@ -318,8 +324,18 @@ impl Leases {
         }
 
         self.ended.insert(token, holder.units);
-        *self.ended_units.entry(key.clone()).or_default() += u64::from(holder.units);
+        if holder.units < EXCLUSIVE {
+            *self.ended_units.entry(key.clone()).or_default() += u64::from(holder.units);
+        }
         true
+    }
+
+    /// Returns how many of a lock's units belong to leases whose end has been appended.
+    fn ended_units(&self, key: &Key, lock: &Lock) -> u64 {
+        match lock.tokens().next().and_then(|first| self.ended.get(&first)) {
+            Some(&EXCLUSIVE) => EXCLUSIVE.into(),
+            _ => self.ended_units.get(key).copied().unwrap_or_default(),
+        }
     }
 
     /// Returns whether `owner` holds this token and may still renew its lease.
@@ -444,13 +460,16 @@ impl Leases {
         }
     }
 
+    /// Returns a new [`PagePart::answer`].
+    pub(super) fn next_answer(&mut self, now: Instant) -> u32 {
+        let answer = self.last_answer.unwrap_or(now.as_nanos() as u32).wrapping_add(1);
+        self.last_answer = Some(answer);
+        answer
+    }
+
     /// Answers a list with consecutive pages.
     fn send_pages(&mut self, cx: &LeaseContext<'_>, to: RaftId, list: DeferredList, actions: &mut Actions) {
-        let answer = self
-            .last_answer
-            .unwrap_or(cx.now.as_nanos() as u32)
-            .wrapping_add(1);
-        self.last_answer = Some(answer);
+        let answer = self.next_answer(cx.now);
 
         let deadline = |token| self.deadline(token);
         let since = |owner, request| cx.ages.since(cx.table, owner, request);
@@ -569,15 +588,20 @@ impl Leases {
         {
             self.waiters_due.pop_first();
 
-            // Spare a waiter whose grant is in flight. If that grant has no effect, the waiter is due again.
-            if let Some(waiting) = self.waiting.get_mut(&id)
-                && waiting.granting.is_none()
-                && !waiting.ending
-            {
-                waiting.ending = true;
-                let ClientRequest { owner, request } = id;
-                actions.changes.push(Change::DropWaiter { owner, request });
-            }
+            // If a grant that is in flight has no effect, the waiter is due again.
+            self.drop_waiter(id, actions);
+        }
+    }
+
+    /// Ends a waiting request, unless its grant is in flight.
+    fn drop_waiter(&mut self, id: ClientRequest, actions: &mut Actions) {
+        if let Some(waiting) = self.waiting.get_mut(&id)
+            && waiting.granting.is_none()
+            && !waiting.ending
+        {
+            waiting.ending = true;
+            let ClientRequest { owner, request } = id;
+            actions.changes.push(Change::DropWaiter { owner, request });
         }
     }
 

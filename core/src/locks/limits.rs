@@ -18,9 +18,6 @@ pub(crate) const MAX_REPLICAS_PER_NODE: usize = 16;
 /// Maximum number of a node's open lock requests. Most of them would wait inside the node, so this only bounds
 /// its memory.
 pub(super) const MAX_REQUESTS: usize = 1_000_000;
-/// Maximum number of a node's waiting requests that are sent to the leader before it answers. The same limit
-/// applies to the requests that do not wait.
-pub(super) const MAX_UNANSWERED: usize = 512;
 /// Maximum number of a node's watches. The same limit applies to its other queries.
 pub(super) const MAX_QUERIES: usize = 1024;
 
@@ -53,8 +50,8 @@ pub(super) const MAX_CONDITION_BYTES: usize = 2 * (1 + MAX_KEY_BYTES);
 const FILTER_LEN: usize = (1 + 1 + MAX_KEY_BYTES) + (1 + 16) + 1 + (1 + 4) + 1;
 /// What a relay adds to a frame: a node id and the frame's type.
 const RELAY_LEN: usize = 16 + 1;
-// A page of job records is as large as a batch, and has a header, a request number and a count.
-const _: () = assert!(36 + 1 + 8 + 1 + MAX_BATCH_BYTES + RELAY_LEN <= crate::wire::MAX_FRAME_BODY);
+// A page of job records is as large as a batch, and has a header, a request number, a count and its part.
+const _: () = assert!(36 + 1 + 8 + 1 + 6 + MAX_BATCH_BYTES + RELAY_LEN <= crate::wire::MAX_FRAME_BODY);
 // Apart from its filter, a list call is no larger than an empty page.
 const _: () = assert!(PAGE_LEN + FILTER_LEN + MAX_CONDITION_BYTES + RELAY_LEN <= crate::wire::MAX_FRAME_BODY);
 

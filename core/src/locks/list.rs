@@ -42,6 +42,10 @@ impl Condition {
 }
 
 impl LockFilter {
+    pub(super) fn is_for_one_key(&self) -> bool {
+        self.key.as_deref().is_some_and(|key| !key.contains(['*', '?']))
+    }
+
     /// Selects all holders and waiters.
     pub fn new() -> Self {
         Self::default()

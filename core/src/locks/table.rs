@@ -15,9 +15,8 @@ use super::limits::cost;
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
 use super::tokens::MAX_TOKEN;
-use crate::base::{NodeId, RaftId, RisingMap};
+use crate::base::{ChurnMap, NodeId, RaftId, RisingMap};
 use crate::wire::Wire as _;
-use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -264,7 +263,7 @@ struct Holding {
 /// The replicated lock table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Table {
-    locks: BTreeMap<Key, Lock>,
+    locks: ChurnMap<Key, Lock>,
     /// The holder of each token in `locks`.
     holders: RisingMap<Token, Holding>,
     owners: BTreeMap<RaftId, Owner>,
@@ -307,6 +306,11 @@ impl Table {
     /// Returns the last token that was granted, or the token base before the first grant.
     pub const fn last_token(&self) -> u64 {
         self.last_token
+    }
+
+    /// Makes the next lists cheaper. It changes no result.
+    pub(super) fn prepare_list(&mut self) {
+        self.locks.sort();
     }
 
     /// Applies a change, and returns its effects.
@@ -445,8 +449,7 @@ impl Table {
 
         let lock = self
             .locks
-            .entry(spec.key.clone())
-            .or_insert_with(|| Lock::new(spec.capacity));
+            .get_or_insert_with(spec.key.clone(), || Lock::new(spec.capacity));
         if let Some(reason) = lock.check_units(spec) {
             entry.requests.insert(request, Request::Ended);
             // The lock may have been created just for this request.
@@ -566,10 +569,10 @@ impl Table {
             entry.end(holder.request);
         }
 
-        if let Entry::Occupied(mut lock) = self.locks.entry(key.clone()) {
-            lock.get_mut().holders.remove(token, holder.units);
-            if lock.get().is_idle() {
-                lock.remove();
+        if let Some(lock) = self.locks.get_mut(&key) {
+            lock.holders.remove(token, holder.units);
+            if lock.is_idle() {
+                self.locks.remove(&key);
             }
         }
 

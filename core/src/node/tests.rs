@@ -382,6 +382,32 @@ fn broadcast_without_members_finishes_as_soon_as_node_is_ready() {
 }
 
 #[test]
+fn no_event_follows_the_end_of_leaving() {
+    let mut node = node(config(), 1);
+    let me = Target::Node(node.id());
+    let id = node
+        .send(at(0), me, NewMessage::new(MessageKind::Subscription, "t", ""))
+        .unwrap();
+    let request = node.poll_message(at(0)).unwrap().reply_to;
+    assert!(node.open_stream(
+        at(0),
+        request,
+        crate::SubscriberSetId::new(request),
+        "first".into()
+    ));
+
+    let end = at(1) + node.config().tuning.leave_timeout;
+    node.leave(at(1));
+    node.handle_timeout(end);
+    assert_eq!(
+        core::iter::from_fn(|| node.poll_event()).last(),
+        Some(Event::LeaveDone)
+    );
+    node.cancel(end, id);
+    assert_eq!(node.poll_event(), None);
+}
+
+#[test]
 fn pending_message_fails_when_node_leaves() {
     let mut node = node(config().locks(Locks::cluster_size(3)), 1);
     let id = node.send(at(0), Target::Others, message("")).unwrap();

@@ -21,7 +21,7 @@ use super::rules::Rules;
 use super::seats::Seats;
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
 use crate::log::debug;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use incoming::{FirstSnapshot, IncomingSnapshot};
 
@@ -86,6 +86,8 @@ struct GroupState {
     grace_start: Instant,
     /// A partly received snapshot from the leader.
     incoming: Option<IncomingSnapshot>,
+    /// The latest *echo* from each other follower: up to which index its log matched that of a term's leader.
+    echoes: BTreeMap<RaftId, Position>,
     role: RaftRole,
 }
 
@@ -173,6 +175,7 @@ impl Replica {
             Message::Snapshot { .. } => self.on_snapshot(from, &envelope.message, restore, out),
             Message::AppendReply { .. } | Message::SnapshotReply { .. } => {
                 self.on_reply(from, &envelope.message, out);
+                self.on_echo(from, &envelope.message);
             }
             Message::TimeoutNow { term } => self.on_timeout_now(*term, out),
             Message::BootstrapRequest | Message::BootstrapVote { .. } | Message::Mandate { .. } => {}
@@ -302,12 +305,6 @@ impl Replica {
         self.state.as_ref().is_some_and(|state| state.is_open)
     }
 
-    /// Returns whether too many entries are waiting for a quorum. The application should then propose only
-    /// urgent ones.
-    pub fn is_full(&self) -> bool {
-        self.last().index - self.applied() >= self.rules.max_uncommitted()
-    }
-
     /// Returns the state of this replica's bootstrap attempts.
     pub const fn candidacy(&self) -> &Candidacy {
         &self.candidacy
@@ -418,6 +415,7 @@ impl GroupState {
             decisions: Decisions::new(&bootstrap),
             grace_start: now,
             incoming: None,
+            echoes: BTreeMap::new(),
             role: RaftRole::Follower { leader: None },
             bootstrap,
         }

@@ -300,7 +300,7 @@ fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
 fn is_table_crowded(sim: &Sim<Users>) -> bool {
     let leader = current_group(sim).ok().and_then(|(id, _)| sim.world().find(id));
     leader.is_some_and(|leader| {
-        let locks = sim.node_of(leader).locks().table().locks().len();
+        let locks = sim.node_of(leader).locks().table().lock_count();
         locks > sim.config_of(leader).max_locks as usize / 2
     })
 }

@@ -81,6 +81,8 @@ pub(crate) struct Config {
     /// Whether clients retransmit requests and renew leases, and leaders end expired leases. Otherwise each request
     /// is sent once.
     pub(crate) upkeep: bool,
+    /// Whether a leader's changes wait for their entry while other steps happen.
+    pub(crate) batches: bool,
     /// Whether leases are resumable.
     pub(crate) resumable: bool,
     /// Whether a duplicate grant stays in the network even though its client already holds the lock.
@@ -221,6 +223,7 @@ pub(super) const NO_STEPS: Config = Config {
     locks: 0,
     owners: ANYWHERE,
     upkeep: false,
+    batches: false,
     resumable: false,
     late_grants: false,
     releases: 0,

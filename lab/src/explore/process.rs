@@ -94,6 +94,8 @@ pub(super) enum Action {
     /// Starts an election. A leader steps down first.
     Campaign,
     Heartbeat,
+    /// As the leader, appends and sends the changes that wait for their entry.
+    Flush,
     Open,
     Learn(u32),
     Fill(u32),
@@ -155,6 +157,8 @@ pub(super) struct Process {
     /// Whether its service's clock runs slow rather than fast.
     pub(super) is_slow: bool,
     pub(super) is_resumable: bool,
+    /// Whether its changes wait for an [`Action::Flush`], or for another action that appends them.
+    batches: bool,
 }
 
 impl Process {
@@ -175,6 +179,7 @@ impl Process {
             leases: Vec::new(),
             is_slow: config.slow_leaders.contains(&host),
             is_resumable: config.resumable,
+            batches: config.batches,
         }
     }
 
@@ -218,6 +223,9 @@ impl Process {
                     leader_contact: false,
                 };
                 self.locks.receive(clock, envelope, observed, &mut actions);
+                effects
+                    .sends
+                    .extend(self.echoes(envelope, &actions.sends).into_iter().map(Frame::Raft));
             }
             (Action::Read(_), Target::Message(Frame::Lock(envelope))) => {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)
@@ -289,6 +297,7 @@ impl Process {
                         raft.campaign(out);
                     }
                     (Action::Heartbeat, _) => _ = raft.heartbeat(out),
+                    (Action::Flush, _) => {}
                     (Action::Open, _) => _ = raft.open(clock),
                     (Action::Learn(_), &Target::Peer(peer)) => raft.add_learner(peer, out),
                     _ => unreachable!("{action:?} has the wrong kind of target"),
@@ -298,9 +307,14 @@ impl Process {
         for envelope in self.catch_up.take_due(&self.locks) {
             self.deliver(now, &envelope, &mut actions, &mut effects);
         }
-        self.locks.drive(clock, &mut actions, Replica::flush);
+        if !(self.batches && self.locks.has_batch()) {
+            self.locks.drive(clock, &mut actions, Replica::flush);
+        }
 
-        for (to, reply) in std::mem::take(&mut actions.replies) {
+        // Any follower may be the sponsor of a client without a seat.
+        let mut replies = std::mem::take(&mut actions.replies);
+        replies.append(&mut actions.from_log);
+        for (to, reply) in replies {
             if let Some((token, request)) = granted(&reply) {
                 effects.grants.push(Grant {
                     token,
@@ -315,6 +329,21 @@ impl Process {
 
         effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
+    }
+
+    /// Returns the copies of this replica's acknowledgement for the clients that wait for an append. Unlike a node, it
+    /// sends them with or without a seat.
+    fn echoes(&self, append: &Envelope, replies: &[Envelope]) -> Vec<Envelope> {
+        let [reply] = replies else {
+            return Vec::new();
+        };
+        if self.raft().quorum() <= 2 || !matches!(reply.message, Message::AppendReply { matched: true, .. }) {
+            return Vec::new();
+        }
+
+        let clients = self.locks.waiting_clients(&append.message).into_iter();
+        let others = clients.filter(|&to| to != reply.from && to != reply.to);
+        others.map(|to| Envelope { to, ..reply.clone() }).collect()
     }
 
     fn envelope(&self, group: GroupId, to: RaftId, message: LockMessage) -> Envelope<LockMessage> {
@@ -413,6 +442,12 @@ impl Process {
                 }
                 _ => is_old_term || is_current_term,
             },
+            // This may be an echo. One from an old term stays too, to show that it does not count.
+            Message::AppendReply { matched: true, .. }
+                if replica.quorum() > 2 && self.lock.is_some() && !self.leads() =>
+            {
+                false
+            }
             Message::AppendReply { .. } | Message::SnapshotReply { .. } => {
                 is_old_term || is_current_term && !matches!(role, RaftRole::Leader(_))
             }
@@ -480,6 +515,13 @@ pub(super) fn group_name(group: GroupId) -> String {
     format!("group {}/{}", name(group.creator), group.attempt)
 }
 
+fn change_name(change: &Change) -> String {
+    match change {
+        Change::Acquire { owner, request, .. } => format!("Acquire[{} #{request}]", name(*owner)),
+        change => format!("{change:?}"),
+    }
+}
+
 pub(super) fn entry_name(entry: &Entry) -> String {
     let text = match &entry.command {
         Command::Bootstrap(bootstrap) => {
@@ -494,12 +536,11 @@ pub(super) fn entry_name(entry: &Entry) -> String {
             format!("Empty[{}]", name(*raft_id))
         }
         Command::Open => "Open".to_owned(),
-        Command::Data(data) => match Change::from_entry(data).expect("a leader has encoded it") {
-            Change::Acquire { owner, request, .. } => {
-                format!("Acquire[{} #{request}]", name(owner))
-            }
-            change => format!("{change:?}"),
-        },
+        Command::Data(data) => {
+            let changes = Change::from_entry(data).expect("a leader has encoded it");
+            let names: Vec<_> = changes.iter().map(change_name).collect();
+            names.join(" + ")
+        }
     };
     format!("{text}@{}", entry.term)
 }

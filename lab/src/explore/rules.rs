@@ -117,6 +117,11 @@ const RULES: &[(&str, &str)] = &[
     ("named-seats-change", "pair-standby"),
     ("two-seats-at-once", "pair-shrinking"),
     ("learner-is-paired", "pair-growth"),
+    ("pair-among-five", "pair-echo-election"),
+    ("pair-among-five", "pair-echo-shrinking"),
+    ("pair-among-five", "pair-echo-growth"),
+    ("vote-twice-in-a-term", "pair-batch-election"),
+    ("batch-hidden-from-ceiling", "pair-batch-ceiling"),
 ];
 
 /// Returns the configs whose searches must catch this mutant. For some mutants, no search can (see lab/README.md).

@@ -325,6 +325,9 @@ impl Space {
                 steps.push(Step::Action(host, Action::Heartbeat));
             }
             steps.push(Step::Action(host, Action::Open));
+            if process.locks.has_batch() {
+                steps.push(Step::Action(host, Action::Flush));
+            }
             if self.config.upkeep && process.has_due_locks(now) {
                 steps.push(Step::Action(host, Action::Due));
             }

@@ -1,4 +1,4 @@
-//! Paces calls that fall due at the same time.
+//! Paces the renewals and keepalives that fall due at the same time, because they bypass the window.
 //!
 //! A full queue along the path drops the tail of a burst. If the whole burst were retried in the same order,
 //! the same calls would be lost every time. So the most overdue calls go first, and the others follow in

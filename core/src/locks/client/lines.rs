@@ -3,11 +3,11 @@
 //! The leader's queue only has to hold the requests that can be granted soon. Keeping the others here saves
 //! room in the table and keepalives, and lets the nodes take turns at a busy lock.
 
+use crate::base::ChurnMap;
 use crate::locks::call::LockSpec;
 use crate::locks::key::Key;
 use crate::locks::numbers::LockId;
-use alloc::collections::BTreeMap;
-use alloc::collections::btree_map::Entry;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 /// Number of a line's requests that go to the leader even if they cannot be granted together. A few would keep
@@ -45,6 +45,8 @@ pub(super) enum Exit {
 struct Line {
     admitted: usize,
     admitted_units: u64,
+    /// The admitted requests that have had a place in the leader's queue, and have not withdrawn from it.
+    queued: BTreeSet<LockId>,
     /// The other requests, with their units.
     deferred: BTreeMap<LockId, u32>,
     /// Number of requests that are admitted whatever their units are.
@@ -58,6 +60,7 @@ impl Line {
         Self {
             admitted: 0,
             admitted_units: 0,
+            queued: BTreeSet::new(),
             deferred: BTreeMap::new(),
             depth: MIN_DEPTH,
             room: usize::MAX,
@@ -99,12 +102,12 @@ impl Line {
 
 /// The lines of all requests that may wait for their locks. Each line has at least one admitted request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Lines(BTreeMap<LineId, Line>);
+pub(super) struct Lines(ChurnMap<LineId, Line>);
 
 impl Lines {
     /// Adds a request at the end of its line, and returns whether it is admitted.
     pub(super) fn join(&mut self, id: LockId, spec: &LockSpec) -> bool {
-        let line = self.0.entry(LineId::of(spec)).or_insert_with(Line::new);
+        let line = self.0.get_or_insert_with(LineId::of(spec), Line::new);
 
         let is_admitted = line.deferred.is_empty() && line.try_admit(spec.units, spec.capacity);
         if !is_admitted {
@@ -115,11 +118,12 @@ impl Lines {
 
     /// Removes a request, and returns the requests that are admitted as a result.
     pub(super) fn leave(&mut self, id: LockId, spec: &LockSpec, exit: Exit) -> Vec<LockId> {
-        let Entry::Occupied(mut entry) = self.0.entry(LineId::of(spec)) else {
+        let line_id = LineId::of(spec);
+        let Some(line) = self.0.get_mut(&line_id) else {
             return Vec::new();
         };
-        let line = entry.get_mut();
 
+        line.queued.remove(&id);
         let was_deferred = line.deferred.remove(&id).is_some();
         if !was_deferred {
             line.remove_admitted(spec.units);
@@ -136,9 +140,34 @@ impl Lines {
 
         let admitted = line.advance(spec.capacity);
         if line.admitted == 0 {
-            entry.remove();
+            self.0.remove(&line_id);
         }
         admitted
+    }
+
+    pub(super) fn set_queued(&mut self, id: LockId, spec: &LockSpec, is_queued: bool) {
+        let Some(line) = self.0.get_mut(&LineId::of(spec)) else {
+            return;
+        };
+        if is_queued {
+            line.queued.insert(id);
+        } else {
+            line.queued.remove(&id);
+        }
+    }
+
+    /// Returns the later requests in the line of a request, if both are queued.
+    pub(super) fn queued_behind(
+        &self,
+        id: LockId,
+        spec: &LockSpec,
+    ) -> impl Iterator<Item = LockId> + use<'_> {
+        let line = self
+            .0
+            .get(&LineId::of(spec))
+            .filter(|line| line.queued.contains(&id));
+        line.into_iter()
+            .flat_map(move |line| line.queued.range(id..).skip(1).copied())
     }
 
     /// Defers an admitted request for which the leader has no room. Returns the requests that are admitted as

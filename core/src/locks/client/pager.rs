@@ -6,17 +6,40 @@
 
 use crate::base::{Duration, Instant};
 use crate::locks::call::PagePart;
+use crate::locks::key::Key;
 use crate::locks::list::LockPage;
 use crate::locks::numbers::RequestNumber;
+use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 const FIRST_SIZE: u8 = 8;
 /// About 110 kB, which fits into a socket's buffer.
 const MAX_SIZE: u8 = 128;
-/// How much longer than a single page an answer may take. Also how long to wait for its next page.
-pub(super) const MAX_DELAY: Duration = Duration::from_millis(25);
+/// The least value of [`Pager::max_delay`].
+const MIN_DELAY: Duration = Duration::from_millis(25);
 /// How long what is known about the path stays valid.
 const MEMORY: Duration = Duration::from_secs(1);
+
+/// One page of a list, or several that were joined.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Page {
+    Locks(LockPage),
+    Runs(Vec<(Key, RunRecord)>),
+}
+
+impl Page {
+    fn append(&mut self, next: Self) {
+        match (self, next) {
+            (Self::Locks(page), Self::Locks(mut next)) => {
+                page.rows.append(&mut next.rows);
+                page.next = next.next;
+            }
+            (Self::Runs(runs), Self::Runs(mut next)) => runs.append(&mut next),
+            _ => debug_assert!(false, "a list takes only pages of its own kind"),
+        }
+    }
+}
 
 /// The pages of one answer that have arrived.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -24,30 +47,29 @@ struct Fetch {
     request: RequestNumber,
     sent_at: Instant,
     answer: Option<u32>,
-    pages: BTreeMap<u8, LockPage>,
+    pages: BTreeMap<u8, Page>,
     /// The number of pages in the answer, once its last one has arrived.
     count: Option<usize>,
 }
 
 impl Fetch {
-    fn add(&mut self, page: &LockPage, part: PagePart) {
+    fn add(&mut self, page: Page, part: PagePart) {
         // The network may have duplicated the call. Pages of different answers do not fit together.
         if *self.answer.get_or_insert(part.answer) != part.answer {
             return;
         }
 
-        self.pages.insert(part.index, page.clone());
+        self.pages.insert(part.index, page);
         if !part.has_more {
             self.count = Some(usize::from(part.index) + 1);
         }
     }
 
     /// Joins the pages up to the first one that is missing.
-    fn join(mut self) -> Option<LockPage> {
+    fn join(mut self) -> Option<Page> {
         let mut joined = self.pages.remove(&0)?;
-        for mut page in (1..=u8::MAX).map_while(|index| self.pages.remove(&index)) {
-            joined.rows.append(&mut page.rows);
-            joined.next = page.next;
+        for page in (1..=u8::MAX).map_while(|index| self.pages.remove(&index)) {
+            joined.append(page);
         }
         Some(joined)
     }
@@ -66,6 +88,12 @@ pub(super) struct Pager {
 }
 
 impl Pager {
+    /// Returns how much longer than a single page an answer may take, and how long to wait for its next page. A long
+    /// path varies more.
+    pub(super) fn max_delay(&self) -> Duration {
+        MIN_DELAY.max(self.fastest)
+    }
+
     /// Returns how many pages to ask for in the first call of a list that continues an earlier one.
     pub(super) fn begin(&mut self, now: Instant, request: RequestNumber) -> u8 {
         if self.fetch.is_some() {
@@ -92,16 +120,17 @@ impl Pager {
         now: Instant,
         request: RequestNumber,
         requested_at: Instant,
-        page: &LockPage,
+        page: Page,
         part: PagePart,
-    ) -> Option<LockPage> {
+    ) -> Option<Page> {
         let is_fresh_start = self.fetch.is_none() && now >= self.valid_until;
         if is_fresh_start || now - requested_at < self.fastest {
             self.fastest = now - requested_at;
         }
 
+        let max_delay = self.max_delay();
         let Some(fetch) = self.fetch.as_mut().filter(|fetch| fetch.request == request) else {
-            return (part.index == 0).then(|| page.clone());
+            return (part.index == 0).then_some(page);
         };
         fetch.add(page, part);
         if fetch.count != Some(fetch.pages.len()) {
@@ -109,23 +138,23 @@ impl Pager {
         }
 
         let delay = (now - fetch.sent_at).saturating_sub(self.fastest);
-        if delay > MAX_DELAY {
+        if delay > max_delay {
             self.size = self.size.div_ceil(2);
-        } else if delay < MAX_DELAY / 2 && fetch.pages.len() == usize::from(self.size) {
+        } else if delay < max_delay / 2 && fetch.pages.len() == usize::from(self.size) {
             self.size = self.size.saturating_mul(2).min(MAX_SIZE);
         }
         self.end(now, request)
     }
 
     /// Stops waiting for the missing pages of a list. Returns the pages before the first gap.
-    pub(super) fn give_up(&mut self, now: Instant, request: RequestNumber) -> Option<LockPage> {
+    pub(super) fn give_up(&mut self, now: Instant, request: RequestNumber) -> Option<Page> {
         if self.fetch.as_ref()?.request == request {
             self.size = self.size.div_ceil(2);
         }
         self.end(now, request)
     }
 
-    fn end(&mut self, now: Instant, request: RequestNumber) -> Option<LockPage> {
+    fn end(&mut self, now: Instant, request: RequestNumber) -> Option<Page> {
         let fetch = self.fetch.take_if(|fetch| fetch.request == request)?;
         self.valid_until = now + MEMORY;
         fetch.join()

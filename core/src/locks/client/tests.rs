@@ -48,6 +48,12 @@ pub(super) fn spec(ttl: u32) -> LockSpec {
     }
 }
 
+pub(super) fn link() -> Link {
+    let mut link = Link::default();
+    link.set_leader(Some((group(), raft_id(1))));
+    link
+}
+
 fn client() -> Client {
     let mut client = Client::new(LockLimits::default());
     client.set_leader(at(0), Some((group(), raft_id(1))));
@@ -591,9 +597,9 @@ fn fast_grant_shortens_wait_before_retransmission() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    let unmeasured = client.link.resend_after();
+    let unmeasured = client.link.clock.answer_time();
     client.on_direct_reply(at(1), raft_id(1), &granted(0, 10_000));
-    assert!(client.link.resend_after() < unmeasured);
+    assert!(client.link.clock.answer_time() < unmeasured);
 }
 
 /// Returns a client whose resumable lease of 10 s has run out at 9.9 s.

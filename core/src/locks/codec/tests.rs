@@ -4,6 +4,7 @@ use super::*;
 use crate::base::{GroupId, NodeId, RaftId, WallTime};
 use crate::generators::assert_each_field_varies;
 use crate::locks::PagePart;
+use crate::locks::batch::Batch;
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::{Change, Offer};
 use crate::locks::key::MAX_KEY_BYTES;
@@ -147,9 +148,21 @@ fn call(g: &mut Gen) -> LockCall {
     let request = RequestNumber(u64::arbitrary(g));
     let token = Token(u64::arbitrary(g));
 
-    match u8::arbitrary(g) % 14 {
+    match u8::arbitrary(g) % 16 {
+        15 => LockCall::Withdraw { request },
+        14 => LockCall::Acquires {
+            sent_at,
+            first: request,
+            lowest_open: RequestNumber(u64::arbitrary(g)),
+            specs: {
+                let first = spec(g);
+                let similar = first.with_key(key(g));
+                [first, similar, spec(g)][..usize::arbitrary(g) % 4].into()
+            },
+        },
         13 => LockCall::Run(RunCall::List {
             request,
+            pages: u8::arbitrary(g),
             after: bool::arbitrary(g).then(|| key(g)),
         }),
         12 => LockCall::Run(RunCall::HandedOver { known_since: due(g) }),
@@ -163,7 +176,11 @@ fn call(g: &mut Gen) -> LockCall {
             number: request.0,
             batch: batch(g),
         }),
-        8 => LockCall::Watch { request, key: key(g) },
+        8 => LockCall::Watch {
+            request,
+            key: key(g),
+            is_exempt: bool::arbitrary(g),
+        },
         7 => LockCall::List {
             request,
             filter: filter(g),
@@ -276,9 +293,17 @@ fn reply(g: &mut Gen) -> LockReply {
     let request = RequestNumber(u64::arbitrary(g));
     let token = Token(u64::arbitrary(g));
 
-    match u8::arbitrary(g) % 16 {
+    let part = PagePart {
+        answer: u32::arbitrary(g),
+        index: u8::arbitrary(g),
+        has_more: bool::arbitrary(g),
+    };
+
+    match u8::arbitrary(g) % 17 {
+        16 => LockReply::Busy,
         15 => LockReply::RunsListed {
             request,
+            part,
             runs: batch(g).records,
         },
         14 => LockReply::Raised {
@@ -302,11 +327,7 @@ fn reply(g: &mut Gen) -> LockReply {
         9 => LockReply::Page {
             request,
             page: page(g),
-            part: PagePart {
-                answer: u32::arbitrary(g),
-                index: u8::arbitrary(g),
-                has_more: bool::arbitrary(g),
-            },
+            part,
         },
         0 => LockReply::Granted(Grant {
             request,
@@ -467,6 +488,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         },
         LockCall::Watch {
             request,
+            is_exempt: true,
             key: Key::new("jobs").unwrap(),
         },
         LockCall::Run(RunCall::Read {
@@ -485,7 +507,15 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockCall::Run(RunCall::List {
             request,
             after: Key::new("jobs"),
+            pages: 8,
         }),
+        LockCall::Acquires {
+            sent_at,
+            first: request,
+            lowest_open,
+            specs: vec![sample_spec(), sample_spec().with_key(Key::new("b").unwrap())],
+        },
+        LockCall::Withdraw { request },
     ];
 
     let denials = [
@@ -555,10 +585,49 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockReply::RunsListed {
             request,
             runs: sample_batch().records,
+            part: PagePart::default(),
         },
+        LockReply::Busy,
     ]);
 
     (changes, calls, replies)
+}
+
+/// Returns changes that use each short form of an entry.
+fn sample_pass(owner: RaftId) -> Vec<Change> {
+    let similar = sample_spec().with_key(Key::new("b").unwrap());
+    let different = LockSpec {
+        ttl: 1000,
+        ..sample_spec()
+    };
+    let acquires = (7..)
+        .zip([sample_spec(), similar, different])
+        .map(|(request, spec)| Change::Acquire {
+            owner,
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(7),
+            spec,
+            offer: Offer {
+                sent_at: SentAt(1),
+                lease: 1000,
+            },
+        });
+    let releases = [0x1001, 0x1004].map(|token| Change::Release {
+        owner,
+        token: Token(token),
+    });
+    acquires.chain(releases).collect()
+}
+
+/// Returns an entry with as many of the changes as fit.
+fn entry_of(changes: &[Change]) -> Vec<u8> {
+    let mut batch = Batch::default();
+    for change in changes {
+        if batch.push(change.clone()).is_some() {
+            break;
+        }
+    }
+    batch.take().0.to_vec()
 }
 
 fn sample_page(owner: RaftId) -> LockPage {
@@ -787,6 +856,48 @@ quickcheck! {
         changes.0.iter().all(has_one_encoding)
     }
 
+    fn entries_round_trip(changes: RandomChanges, offset: usize) -> bool {
+        let mut all = sample_pass(RaftId::first(NodeId::MIN));
+        all.splice(offset % 6..offset % 6, changes.0.into_iter().take(offset % 4));
+        Change::from_entry(&entry_of(&all)).is_some_and(|read| all.starts_with(&read))
+    }
+
+    /// What a damaged entry seems to contain is at least something that a leader could have appended.
+    fn damaged_entries_are_refused_or_well_formed(offset: usize, value: u8) -> bool {
+        let mut damaged = entry_of(&sample_pass(RaftId::first(NodeId::MIN)));
+        let offset = offset % damaged.len();
+        damaged[offset] = value;
+        Change::from_entry(&damaged).is_none_or(|read| read.iter().all(has_one_encoding))
+    }
+
+    fn joined_acquires_fit_and_split_into_the_same_calls(steps: Vec<(u8, LockMessage)>) -> bool {
+        let mut calls = Vec::new();
+        let mut request = RequestNumber(0);
+        for (count, message) in steps.into_iter().take(8) {
+            if let LockMessage::Call(call @ (LockCall::Acquire { .. } | LockCall::Cancel { .. })) = message {
+                calls.push(call);
+            }
+            calls.extend((0..count).map(|len| LockCall::Acquire {
+                sent_at: SentAt(1),
+                request: request.advance(),
+                lowest_open: RequestNumber(1),
+                spec: sample_spec().with_key(Key::new(&"k".repeat(1 + usize::from(len % count.div_ceil(3)))).unwrap()),
+            }));
+        }
+
+        let mut later = calls.clone().into_iter().peekable();
+        let mut split = Vec::new();
+        while let Some(call) = later.next() {
+            let joined = LockCall::decode_exact(&call.join(&mut later).encode()).unwrap();
+            assert!(joined.wire_len() < 1000);
+            match joined.parts() {
+                Some(parts) => split.extend(parts),
+                None => split.push(joined.clone()),
+            }
+        }
+        split == calls
+    }
+
     /// After a change of one byte, a message is refused, or an honest sender could have written it.
     fn damaged_messages_have_one_encoding(message: LockMessage, offset: usize, value: u8) -> bool {
         let mut damaged = message.encode();
@@ -800,6 +911,25 @@ quickcheck! {
         let offset = offset % damaged.len();
         damaged[offset] ^= 0x55;
         Table::restore(100, &damaged).is_none_or(|table| table.last_token() >= 100)
+    }
+}
+
+#[test]
+fn entry_is_malformed_unless_each_of_its_changes_is_known() {
+    let changes = sample_pass(RaftId::first(NodeId::MIN));
+    let valid = entry_of(&changes);
+    assert_eq!(Change::from_entry(&valid), Some(changes.clone()));
+
+    let after_first = valid[changes[0].wire_len()..].to_vec();
+    let too_many = Change::HandedOver.encode().repeat(129);
+    for entry in [
+        vec![],
+        [&valid[..], &[99]].concat(),
+        valid[..valid.len() - 1].to_vec(),
+        after_first,
+        too_many,
+    ] {
+        assert_eq!(Change::from_entry(&entry), None);
     }
 }
 
@@ -874,10 +1004,8 @@ fn frames_match_the_documented_vectors() {
     vectors::check(
         "locks",
         &[
-            (
-                "locks.changes",
-                changes.iter().flat_map(Change::to_entry).collect(),
-            ),
+            ("locks.changes", changes.iter().flat_map(Change::encode).collect()),
+            ("locks.entry", entry_of(&sample_pass(owner))),
             (
                 "locks.calls",
                 calls.into_iter().map(LockMessage::Call).flat_map(frame).collect(),

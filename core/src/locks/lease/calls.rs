@@ -22,9 +22,7 @@ pub(super) const MAX_REVOKERS: usize = 64;
 impl Leases {
     /// Handles a call from a client.
     ///
-    /// Uncommitted entries cannot be compacted, so while the log is full, calls that need an entry are
-    /// dropped and their clients retry. Renewals and keepalives are still handled, so that leases and queue
-    /// positions do not expire. A leader without a mandate drops new requests and queries in the same way.
+    /// A leader without a mandate drops new requests and queries, and their clients retry.
     pub(in crate::locks) fn handle_call(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -48,7 +46,7 @@ impl Leases {
             } => {
                 let receipt = receipt(sent_at);
                 let is_known = self.handle_retransmission(cx, from, request, receipt, round, actions);
-                if is_known || request < lowest_open || log.full || cx.cap.is_none() {
+                if is_known || request < lowest_open || cx.cap.is_none() {
                     return;
                 }
 
@@ -95,12 +93,13 @@ impl Leases {
                 }
             }
 
-            // Drop the calls that need a mandate or room in the log. Their clients retry.
             LockCall::Revoke { .. } | LockCall::List { .. } | LockCall::Watch { .. } if cx.cap.is_none() => {}
-            LockCall::Release { .. } | LockCall::Cancel { .. } | LockCall::Revoke { .. } if log.full => {}
 
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, round, actions),
             LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
+            LockCall::Withdraw { request } => {
+                self.drop_waiter(ClientRequest { owner: from, request }, actions)
+            }
             LockCall::Revoke { request, token } => self.revoke(cx, from, request, token, round, actions),
             LockCall::List {
                 request,
@@ -117,9 +116,14 @@ impl Leases {
                 };
                 self.defer_reply(round, from, DeferredCall::List(list));
             }
-            LockCall::Watch { request, ref key } => self.watches.watch(cx, from, request, key, actions),
+            LockCall::Watch {
+                request,
+                ref key,
+                is_exempt,
+            } => self.watches.watch(cx, from, request, key, is_exempt, actions),
             // These calls involve no lease, so the service answers them itself.
             LockCall::Run(_) => {}
+            LockCall::Acquires { .. } => debug_assert!(false, "each acquire has to catch up by itself"),
         }
     }
 
@@ -157,7 +161,7 @@ impl Leases {
             receipt,
             spec: spec.clone(),
         };
-        self.appended.insert(id, appended);
+        self.appended.get_or_insert_with(id, || appended);
 
         actions.changes.push(Change::Acquire {
             owner: from,
@@ -187,6 +191,10 @@ impl Leases {
             return Some(Denial::TooManyRequests);
         }
 
+        if self.has_plenty_of_room(cx) {
+            return None;
+        }
+
         if spec.wait && self.is_crowded(cx, spec) && self.has_waiter_like(table, from, spec) {
             return Some(Denial::Crowded);
         }
@@ -202,7 +210,7 @@ impl Leases {
             return Some(Denial::TooManyWaiters(limits.max_waiters));
         }
 
-        let near_limit = count(table.locks().len() + self.appended.len()) >= limits.max_locks;
+        let near_limit = count(table.lock_count() + self.appended.len()) >= limits.max_locks;
         if lock.is_none() && near_limit && count(self.projected_locks(table, spec)) > limits.max_locks {
             return Some(Denial::TableFull);
         }
@@ -213,6 +221,15 @@ impl Leases {
         }
 
         None
+    }
+
+    /// Returns whether no request can reach a limit of the table, whichever lock it is for.
+    fn has_plenty_of_room(&self, cx: &LeaseContext<'_>) -> bool {
+        let LeaseContext { table, limits, .. } = *cx;
+        let new = self.appended.len() + 1;
+        table.waiter_count() + new < limits.max_waiters as usize / 2
+            && table.lock_count() + new < limits.max_locks as usize
+            && table.bytes() + new * MAX_COST <= limits.max_bytes as usize / 2
     }
 
     /// Returns whether a request would wait in the second half of its lock's queue, or of the table. That room
@@ -236,7 +253,7 @@ impl Leases {
         let queued = queue.map(|waiter| (waiter.owner, &waiter.spec));
         let appended = self
             .appended
-            .iter()
+            .unordered()
             .map(|(id, acquire)| (id.owner, &acquire.spec));
 
         queued.chain(appended).any(|(owner, other)| {
@@ -247,7 +264,7 @@ impl Leases {
 
     /// Returns the requests that have been appended but not yet applied.
     fn appended_specs(&self) -> impl Iterator<Item = &LockSpec> {
-        self.appended.values().map(|acquire| &acquire.spec)
+        self.appended.unordered().map(|(_, acquire)| &acquire.spec)
     }
 
     /// Returns an upper bound on a lock's waiters once all appended requests and this one are applied.
@@ -296,7 +313,7 @@ impl Leases {
             .map(|spec| &spec.key)
             .filter(|key| table.lock(key).is_none())
             .collect();
-        table.locks().len() + new_keys.len()
+        table.lock_count() + new_keys.len()
     }
 
     /// Returns an upper bound on the table's size in bytes once all appended requests and this one are
@@ -525,8 +542,14 @@ fn exceeds_limits(
     request: RequestNumber,
     lowest_open: RequestNumber,
 ) -> bool {
-    let replicas = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
-    let too_many = replicas == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
-    let too_far = request >= lowest_open.max(cx.table.lowest_open_of(owner)).after(MAX_OPEN);
+    let is_new = !cx.table.contains_replica(owner);
+    let too_many = is_new
+        && cx
+            .table
+            .owners_of(owner.node)
+            .nth(MAX_REPLICAS_PER_NODE - 1)
+            .is_some();
+    let too_far =
+        request >= lowest_open.after(MAX_OPEN) && request >= cx.table.lowest_open_of(owner).after(MAX_OPEN);
     too_far || too_many
 }

@@ -54,7 +54,9 @@ impl Leases {
 
     /// Calls [`grant_next`](Self::grant_next) for the lock that `token` holds.
     pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: Token, actions: &mut Actions) {
-        if let Some((key, _)) = cx.table.holder(token) {
+        if cx.table.waiter_count() > 0
+            && let Some((key, _)) = cx.table.holder(token)
+        {
             self.grant_next(cx, key, actions);
         }
     }
@@ -74,8 +76,7 @@ impl Leases {
         }
 
         // The grants follow the appended ends in the log, so they need not wait for those to commit.
-        let ended_units = self.ended_units.get(key).copied().unwrap_or_default();
-        let mut free = lock.free_without(ended_units);
+        let mut free = lock.free_without(self.ended_units(key, lock));
 
         // Waiters are served strictly in order, so stop at the first one that cannot be granted the lock.
         for waiter in lock.queue() {
@@ -196,7 +197,9 @@ impl Leases {
                 ref key,
                 token,
             } => {
-                actions.confirm_release(owner, token);
+                if cx.log_reader != Some(owner) {
+                    actions.confirm_release(owner, token);
+                }
                 for ClientRequest { owner, request } in self.revokers.remove(&token).unwrap_or_default() {
                     let held = cx.table.was_revoked(token);
                     actions.reply(owner, LockReply::Revoked { request, held });
@@ -261,6 +264,10 @@ impl Leases {
         };
         let lease = cx.limits.first_lease(holder.ttl, client);
         self.extend(token, cx.limits.deadline(receipt.received_at, lease));
+
+        if cx.log_reader == Some(owner) {
+            return;
+        }
 
         // If the mandate has ended since the grant was appended, the client learns of it from a later call.
         let Some(cap) = cx.cap else {

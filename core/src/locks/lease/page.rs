@@ -29,7 +29,7 @@ pub(in crate::locks) fn page(
 ) -> LockPage {
     // Skip to the keys that can match, so that a filter for one key does not scan the whole table.
     let prefix = filter.key.as_deref().map_or("", literal_prefix);
-    let is_exact = filter.key.as_deref() == Some(prefix);
+    let is_exact = filter.is_for_one_key();
     let from = after.map_or(prefix, |after| prefix.max(&*after.key));
     let rows = table
         .locks_from(from)

@@ -71,6 +71,7 @@ impl Leader {
             ages: &self.ages,
             cap: self.cap,
             spare_tokens: u64::MAX,
+            log_reader: None,
         };
         act(&mut self.leases, &cx, &mut actions);
         self.appended.extend(actions.changes);
@@ -682,7 +683,7 @@ fn late_acquire_below_lowest_open_leaves_no_state() {
     // This copy is late. The table will have `lowest_open` = 5 before the copy is applied.
     leader.call(0, 1, &acquire(RequestNumber(3), RequestNumber(0)));
     leader.commit(0);
-    assert!(leader.leases.appended.is_empty());
+    assert_eq!(leader.leases.appended.len(), 0);
     assert!(leader.replies().contains(&(
         raft_id(1),
         LockReply::Cancelled {

@@ -16,8 +16,12 @@ use alloc::collections::{BTreeMap, BTreeSet};
 /// Maximum number of watches. Beyond it, the leader reports a possible change whenever a client repeats its
 /// call.
 const MAX_WATCHES: usize = 4096;
+/// The same limit for exempt watches, of which each replica has one for each set of shards.
+const MAX_WITH_EXEMPT: usize = 65_536;
 /// How long a watch is kept after its client's last call.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum time between two searches for stale watches.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Identifies a watch. Ordered by key first, so that all watches of a lock are adjacent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -44,6 +48,7 @@ pub(super) struct Watches {
     watches: BTreeMap<WatchId, Watch>,
     /// The locks that have changed since the last notification.
     changed: BTreeSet<Key>,
+    swept_at: Instant,
 }
 
 impl Watches {
@@ -56,6 +61,7 @@ impl Watches {
         from: RaftId,
         request: RequestNumber,
         key: &Key,
+        is_exempt: bool,
         actions: &mut Actions,
     ) {
         let id = WatchId {
@@ -63,24 +69,29 @@ impl Watches {
             owner: from,
             request,
         };
-        let version = match self.watches.remove(&id) {
-            Some(watch) => watch.version,
-            None => cx.now.as_nanos(),
-        };
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.called_at = cx.now;
+            let version = watch.version;
+            actions.reply(from, LockReply::Watched { request, version });
+            return;
+        }
 
         // Watches have no timer. Stale ones are only removed when their room is needed.
-        if self.watches.len() >= MAX_WATCHES {
+        let limit = if is_exempt { MAX_WITH_EXEMPT } else { MAX_WATCHES };
+        if self.watches.len() >= MAX_WATCHES && self.swept_at + SWEEP_INTERVAL <= cx.now {
+            self.swept_at = cx.now;
             self.watches
                 .retain(|_, watch| cx.now - watch.called_at < WATCH_TIMEOUT);
         }
-        if self.watches.len() < MAX_WATCHES {
+
+        let version = cx.now.as_nanos();
+        if self.watches.len() < limit {
             let watch = Watch {
                 version,
                 called_at: cx.now,
             };
             self.watches.insert(id, watch);
         }
-
         actions.reply(from, LockReply::Watched { request, version });
     }
 

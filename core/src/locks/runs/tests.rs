@@ -102,7 +102,7 @@ fn largest_record_fits_into_a_batch_and_a_page() {
 
     let mut runs = Runs::default();
     runs.insert(&key(&"k".repeat(255)), &record, usize::MAX);
-    let batch = RunBatch::fill(Some(secs(1)), &mut runs.page(None).into_iter().peekable());
+    let batch = RunBatch::fill(Some(secs(1)), &mut runs.after(None).peekable());
     assert_eq!(batch.records.len(), 1);
     assert_eq!(RunBatch::decode(&batch.encode()), Some(batch));
 }
@@ -138,7 +138,11 @@ fn pages_list_each_record_once_when_keys_are_short_or_long() {
 
         let mut listed: Vec<(Key, RunRecord)> = Vec::new();
         loop {
-            let page = runs.page(listed.last().map(|(key, _)| key));
+            let page = RunBatch::fill(
+                None,
+                &mut runs.after(listed.last().map(|(key, _)| key)).peekable(),
+            )
+            .records;
             assert!(page.iter().map(|run| run.wire_len()).sum::<usize>() <= MAX_BATCH_BYTES);
             if page.is_empty() {
                 break;

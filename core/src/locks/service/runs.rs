@@ -1,10 +1,10 @@
 //! The lock service's handling of the records of planned runs.
 
 use super::Service;
-use crate::base::{RaftId, WallTime};
+use crate::base::{Instant, RaftId, WallTime};
 use crate::locks::Actions;
 use crate::locks::Client;
-use crate::locks::call::LockReply;
+use crate::locks::call::{LockReply, PagePart};
 use crate::locks::change::Change;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
@@ -109,18 +109,36 @@ impl Service {
         WallTime::from_unix_micros(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base))
     }
 
-    /// Answers with one page of the records. There is no answer until the members have handed over their
-    /// records. No lease depends on the answer, so it does not wait for a quorum round.
+    /// Answers with up to `pages` pages of the records, and at least one. There is no answer until the members have
+    /// handed over their records. No lease depends on the answer, so it does not wait for a quorum round.
     pub(crate) fn list_runs(
-        &self,
+        &mut self,
+        now: Instant,
         from: RaftId,
         request: RequestNumber,
         after: Option<&Key>,
+        pages: u8,
         actions: &mut Actions,
     ) {
-        if self.table.is_handed_over() {
-            let runs = self.table.runs().page(after);
-            actions.reply(from, LockReply::RunsListed { request, runs });
+        let Some(serving) = self.serving.as_mut().filter(|_| self.table.is_handed_over()) else {
+            return;
+        };
+        let answer = serving.leases.next_answer(now);
+
+        let mut records = self.table.runs().after(after).peekable();
+        for index in 0..pages.max(1) {
+            let runs = RunBatch::fill(None, &mut records).records;
+            let has_more = records.peek().is_some() && index + 1 < pages;
+            let part = PagePart {
+                answer,
+                index,
+                has_more,
+            };
+            actions.reply(from, LockReply::RunsListed { request, runs, part });
+
+            if !has_more {
+                return;
+            }
         }
     }
 
@@ -142,14 +160,14 @@ impl Service {
 
         if self.table.runs().covers(&batch) {
             actions.reply(owner, LockReply::Recorded { number });
-        } else if !self.raft.is_full() {
+        } else {
             let change = Change::Record {
                 owner,
                 number,
                 room: self.limits.room_for_runs(),
                 batch,
             };
-            self.raft.propose(&change.to_entry());
+            self.propose(change);
         }
     }
 
@@ -172,10 +190,10 @@ impl Service {
                 room: self.limits.room_for_runs(),
                 batch: RunBatch::fill(forgotten.take(), &mut stored),
             };
-            self.raft.propose(&change.to_entry());
+            self.propose(change);
         }
 
-        self.raft.propose(&Change::HandedOver.to_entry());
+        self.propose(Change::HandedOver);
     }
 
     fn runs_in_witness(&self) -> impl Iterator<Item = (Key, RunRecord)> {
@@ -266,11 +284,17 @@ impl Service {
             return batches;
         };
 
+        let mut unapplied = self.batch().to_vec();
         for (index, entry) in log.iter() {
             if index > self.raft.applied()
                 && let Command::Data(data) = &entry.command
-                && let Some(Change::Record { batch, .. }) = Change::from_entry(data)
             {
+                unapplied.extend(Change::from_entry(data).unwrap_or_default());
+            }
+        }
+
+        for change in unapplied {
+            if let Change::Record { batch, .. } = change {
                 batches.push(batch);
             }
         }

@@ -1,7 +1,11 @@
 use super::*;
 use crate::base::Duration;
-use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, RequestNumber, RunBatch, SentAt, Token, is_readable};
+use crate::locks::{
+    Admission, Backlog, CatchUp, Denial, FLOOR_AHEAD, Key, LockFilter, LockMessage, LockSpec, RequestNumber,
+    RunBatch, SentAt, Token,
+};
 use crate::raft::{Command, Message, Rules};
+use crate::wire::Wire as _;
 use alloc::collections::VecDeque;
 use alloc::{format, vec};
 use bytes::Bytes;
@@ -116,7 +120,7 @@ fn tokens_begin_above_clock_and_known_tokens() {
     assert_eq!(bootstrap(&mut service, 1_000), Ok(base));
     assert_eq!(lock(&mut service, 1, "a"), Token(base + 1));
     assert_eq!(bootstrap(&mut service, 0), Ok(base + 1 + FLOOR_AHEAD));
-    assert_eq!(service.table.locks().len(), 0);
+    assert_eq!(service.table.lock_count(), 0);
     service.record_token(1 << 51);
     assert_eq!(bootstrap(&mut service, 0), Ok((1 << 51) + FLOOR_AHEAD));
     assert_eq!(
@@ -169,8 +173,9 @@ fn renewals_and_keepalives_work_when_log_is_full() {
     let token = lock(&mut full, 1, "a");
     call(&mut full, NOW, &acquire(2, "a"));
     for _ in 0..LOG_LIMIT {
-        full.raft.propose(&Change::Expire { token: Token(0) }.to_entry());
+        full.propose(Change::Expire { token: Token(0) });
     }
+    full.append_batch();
 
     let send = |sent: LockCall, renews: bool| {
         let mut leader = full.clone();
@@ -197,7 +202,7 @@ fn renewals_and_keepalives_work_when_log_is_full() {
         }]
     );
 
-    for ignored in [
+    for held in [
         acquire(3, "b"),
         LockCall::Release { tokens: vec![token] },
         LockCall::Cancel {
@@ -209,7 +214,8 @@ fn renewals_and_keepalives_work_when_log_is_full() {
             token,
         },
     ] {
-        assert_eq!(send(ignored, false), []);
+        let envelope = envelope(&full, 2, LockMessage::Call(held));
+        assert_eq!(Backlog::default().admit(NOW, &full, &envelope), Admission::Busy);
     }
 }
 
@@ -225,7 +231,7 @@ fn log_is_compacted_when_longer_than_lock_table() {
             call(&mut leader, NOW, &LockCall::Release { tokens });
             snapshots.push(leader.raft.log().unwrap().first_index());
         }
-        assert!(leader.raft.log().unwrap().len() <= LOG_LIMIT.max(leader.table.locks().len()) + 1);
+        assert!(leader.raft.log().unwrap().len() <= LOG_LIMIT.max(leader.table.lock_count()) + 1);
     }
     snapshots.dedup();
     // About half of the log stays each time. A snapshot for each entry would make 400.
@@ -258,11 +264,11 @@ fn append_is_unreadable_when_change_is_unknown() {
     teach(&mut leader, &mut learner, |_| {});
     submit(&mut leader, NOW, &acquire(1, "a"));
     let mut append = step(&mut leader, Replica::flush).sends.remove(0).message;
-    assert!(is_readable(&append));
+    assert!(learner.read_entries(&append));
     if let Message::Append { entries, .. } = &mut append {
         entries[0].command = Command::Data([u8::MAX].into());
     }
-    assert!(!is_readable(&append));
+    assert!(!learner.read_entries(&append));
 }
 
 #[test]
@@ -285,4 +291,92 @@ fn no_token_reaches_2_to_the_53() {
 
     assert_eq!(lock(&mut leader, 1, "a"), Token(last));
     assert_eq!(call(&mut leader, NOW, &acquire(2, "b")), []);
+}
+
+#[test]
+fn changes_of_one_pass_share_an_entry() {
+    let mut leader = leader(1);
+    let before = leader.raft.last().index;
+    for request in 1..=5 {
+        submit(&mut leader, NOW, &acquire(request, &format!("{request}")));
+    }
+    assert_eq!(step(&mut leader, Replica::flush).replies.len(), 5);
+    assert_eq!(leader.raft.last().index, before + 1);
+}
+
+#[test]
+fn change_without_an_entry_counts_as_unapplied() {
+    let mut leader = leader(1);
+    leader.table = Table::new((1 << 53) - 2);
+    assert!(leader.may_release_witness());
+    submit(&mut leader, NOW, &acquire(1, "a"));
+    assert!(!leader.may_release_witness());
+
+    // It has taken the last token.
+    submit(&mut leader, NOW, &acquire(2, "b"));
+    assert_eq!(leader.batch().len(), 1);
+
+    let list = LockCall::List {
+        request: RequestNumber(3),
+        filter: LockFilter::new(),
+        after: None,
+        pages: 1,
+    };
+    let envelope = envelope(&leader, 2, LockMessage::Call(list));
+    assert_eq!(CatchUp::default().admit(NOW, &leader, &envelope), None);
+}
+
+#[test]
+fn change_without_an_entry_ends_with_its_term() {
+    let mut leader = leader(1);
+    submit(&mut leader, NOW, &acquire(1, "a"));
+    leader.raft.step_down();
+    leader.settle(NOW, &mut Actions::default());
+
+    assert_eq!(leader.batch(), []);
+    step(&mut leader, Replica::campaign);
+    assert!(leader.leases().is_some() && leader.table.lock_count() == 0);
+}
+
+fn envelope<M>(leader: &Service, from: u8, message: M) -> Envelope<M> {
+    Envelope {
+        group: leader.group.unwrap(),
+        from: raft_id(from),
+        to: leader.raft.id(),
+        message,
+    }
+}
+
+#[test]
+fn clients_take_turns_at_a_full_log() {
+    let mut leader = leader(1);
+    for _ in 0..LOG_LIMIT {
+        leader.propose(Change::Expire { token: Token(0) });
+    }
+
+    // Twenty hogs offer five times what may wait.
+    let mut backlog = Backlog::default();
+    let mut offer = |from, call| {
+        let envelope = envelope(&leader, from, LockMessage::Call(call));
+        backlog.admit(NOW, &leader, &envelope)
+    };
+    for request in 1..=1024 {
+        for hog in 2..22 {
+            assert_eq!(offer(hog, acquire(request, "a")), Admission::Busy);
+        }
+    }
+    assert_eq!(offer(99, acquire(1, "b")), Admission::Busy);
+    let renew = LockCall::Renew {
+        sent_at: SentAt(1),
+        tokens: vec![Token(1)],
+    };
+    assert_eq!(offer(2, renew), Admission::Now);
+    assert_eq!(backlog.pop(&leader), None);
+
+    step(&mut leader, Replica::flush);
+    let order: Vec<_> = core::iter::from_fn(|| backlog.pop(&leader))
+        .map(|call| call.from)
+        .collect();
+    assert_eq!(order[20], raft_id(99));
+    assert!((3500..=4097).contains(&order.len()), "{}", order.len());
 }

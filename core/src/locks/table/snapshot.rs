@@ -77,7 +77,7 @@ impl Wire for Table {
         self.arrivals.put(out);
 
         put_count(self.locks.len(), out);
-        for (key, lock) in &self.locks {
+        for (key, lock) in self.locks.iter() {
             key.put(out);
             put_lock(self, lock, out);
         }
@@ -115,13 +115,14 @@ impl Wire for Table {
             ..Self::default()
         };
 
+        let mut last_key = None;
         for _ in 0..reader.u32()? {
             let key = Key::read(reader)?;
-            if table.locks.last_key_value().is_some_and(|(last, _)| *last >= key) {
+            if last_key.replace(key.clone()).is_some_and(|last| last >= key) {
                 return None;
             }
             let lock = read_lock(reader, &key, &mut table)?;
-            table.locks.insert(key, lock);
+            table.locks.get_or_insert_with(key, || lock);
         }
 
         let mut last = None;

@@ -127,7 +127,7 @@ fn free_lock_is_granted_and_held_lock_is_queued() {
     assert_eq!(world.holders("a"), [102]);
     // A lock without holders and waiters takes no space.
     world.release(2, 102);
-    assert_eq!((world.table.locks().len(), world.table.bytes()), (0, 0));
+    assert_eq!((world.table.lock_count(), world.table.bytes()), (0, 0));
 }
 
 #[test]
@@ -516,7 +516,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
     );
 
     world.apply(Change::DropOwner { node: owner.node });
-    assert_eq!(world.table.locks().len(), 0);
+    assert_eq!(world.table.lock_count(), 0);
     assert!(!world.table.contains_node(owner.node));
 }
 

@@ -44,14 +44,18 @@ impl Table {
     }
 
     /// Returns all locks that are held or waited for, in the order of their keys.
-    pub fn locks(&self) -> impl ExactSizeIterator<Item = (&Key, &Lock)> {
+    pub fn locks(&self) -> impl Iterator<Item = (&Key, &Lock)> {
         self.locks.iter()
+    }
+
+    /// Returns the number of those locks.
+    pub fn lock_count(&self) -> usize {
+        self.locks.len()
     }
 
     /// Returns the locks whose keys are `first` or later, in the order of their keys.
     pub(crate) fn locks_from(&self, first: &str) -> impl Iterator<Item = (&Key, &Lock)> {
-        self.locks
-            .range::<str, _>((Bound::Included(first), Bound::Unbounded))
+        self.locks.range(Bound::Included(first))
     }
 
     /// Returns the process of each replica in the table. A process with several replicas appears several

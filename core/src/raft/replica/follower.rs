@@ -74,12 +74,7 @@ impl Replica {
         // yet.
         state.commit = state.commit.max(commit.min(index));
 
-        // SAFETY (pair): the leader has every entry from its own term, and forms a quorum with this replica.
-        // An entry from an earlier term is only committed by such an entry.
-        let last = state.log.last();
-        if last.term == term && state.paired_leader(self.raft_id, &self.rules).is_some() {
-            state.commit = last.index;
-        }
+        state.commit_if_stored_by_quorum(self.raft_id, &self.rules);
         state.assert_indexes();
 
         // The log may have overtaken a snapshot that is still being received.
@@ -92,10 +87,31 @@ impl Replica {
         self.send(from, matched_reply(term, index, round), out);
     }
 
-    /// Returns the leader, if this replica follows it and the two form a quorum. This replica then commits
-    /// each entry from the leader's term as soon as it stores it.
-    pub fn paired_leader(&self) -> Option<RaftId> {
-        self.state.as_ref()?.paired_leader(self.raft_id, &self.rules)
+    /// Handles an *echo*: a copy of the `AppendReply` that another follower has sent to its leader.
+    pub(super) fn on_echo(&mut self, from: RaftId, message: &Message) {
+        let Message::AppendReply {
+            term,
+            index,
+            matched: true,
+            ..
+        } = *message
+        else {
+            return;
+        };
+        let Some(state) = &mut self.state else { return };
+        let needs_echoes =
+            matches!(state.role, RaftRole::Follower { .. }) && self.rules.quorum(state.seats.len()) > 2;
+        if !needs_echoes || term < state.term {
+            return;
+        }
+
+        // Only the seats count, so this bounds the map.
+        state.echoes.retain(|&seat, _| state.seats.contains(seat));
+        let known = state.echoes.entry(from).or_default();
+        *known = (*known).max(Position { term, index });
+
+        state.commit_if_stored_by_quorum(self.raft_id, &self.rules);
+        state.assert_indexes();
     }
 
     /// Handles one piece of a snapshot, which is Raft's InstallSnapshot RPC (section 5.1).
@@ -257,19 +273,37 @@ impl GroupState {
             round: 0,
         }
     }
-    /// **SAFETY (pair)** Returns the leader if it forms a quorum with `me`. A leader always has a seat, so if
-    /// a quorum takes at most two seats, it is enough that `me` has one too.
-    fn paired_leader(&self, me: RaftId, rules: &Rules) -> Option<RaftId> {
-        let RaftRole::Follower { leader } = self.role else {
-            return None;
+
+    /// **SAFETY (pair)** Commits the entries that this follower knows a quorum to have stored in their own term. That
+    /// is the leader, this replica, and the seats that have echoed them.
+    fn commit_if_stored_by_quorum(&mut self, me: RaftId, rules: &Rules) {
+        let RaftRole::Follower { leader: Some(leader) } = self.role else {
+            return;
         };
-        let is_quorum = self.seats.contains(me) && rules.quorum(self.seats.len()) <= 2;
 
         // While a seat change is pending, only the leader commits. That keeps the proof short.
-        if is_quorum && self.seats_index <= self.commit {
-            leader
-        } else {
-            None
+        let last = self.log.last().index;
+        if self.commit == last || !self.seats.contains(me) || self.seats_index > self.commit {
+            return;
+        }
+
+        // In descending order, the n-th echo names the highest entry that n of the other seats have stored.
+        let stored = match rules.quorum(self.seats.len()).saturating_sub(2) {
+            0 => last,
+            needed => {
+                let is_valid = |seat, echo: &Position| {
+                    echo.term == self.term && self.seats.contains(seat) && ![leader, me].contains(&seat)
+                };
+                let echoes = self.echoes.iter().filter(|&(&seat, echo)| is_valid(seat, echo));
+                let mut indexes: Vec<Index> = echoes.map(|(_, echo)| echo.index).collect();
+                indexes.sort_unstable_by(|a, b| b.cmp(a));
+                indexes.get(needed - 1).map_or(0, |&index| index.min(last))
+            }
+        };
+
+        // An entry from an earlier term is only committed by one from the leader's, all of which the leader has.
+        if stored > self.commit && self.log.term(stored) == Some(self.term) {
+            self.commit = stored;
         }
     }
 

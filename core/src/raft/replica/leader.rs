@@ -11,6 +11,7 @@ use crate::raft::message::{Envelope, Message};
 use crate::raft::rules::Rules;
 use crate::raft::seats::{SeatChange, Seats};
 use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// The state that a replica keeps only while it is the leader.
@@ -132,15 +133,34 @@ impl Replica {
         completed
     }
 
+    /// Returns the followers that commit an entry as soon as it arrives, because each is a quorum with this leader. It
+    /// must have been sent to them, and they must be answering.
+    pub(crate) fn paired_followers(&self, index: Index) -> [Option<RaftId>; 2] {
+        let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
+            return [None; 2];
+        };
+        if self.quorum() > 2 || state.seats_index >= index {
+            return [None; 2];
+        }
+
+        let mut followers = leadership.peers().filter_map(|(peer, progress)| {
+            let is_sent = !progress.is_probing() && progress.next() > index;
+            let is_answering = progress.round() + 1 >= leadership.round;
+            (is_sent && is_answering && state.seats.contains(peer)).then_some(peer)
+        });
+        [followers.next(), followers.next()]
+    }
+
     /// Appends an application entry and returns its index. The entry is sent by the next
     /// [`flush`](Self::flush).
     ///
     /// Returns `None` if this replica is not the leader, or if `data` is longer than 989 bytes.
-    pub fn propose(&mut self, data: &[u8]) -> Option<Index> {
+    pub fn propose(&mut self, data: impl Into<Arc<[u8]>>) -> Option<Index> {
+        let data = data.into();
         if data.len() > MAX_DATA_BYTES {
             return None;
         }
-        self.append(Command::Data(data.into()))
+        self.append(Command::Data(data))
     }
 
     /// Appends an entry and returns its index, or `None` if this replica is not the leader.

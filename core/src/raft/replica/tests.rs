@@ -4,6 +4,7 @@
 //! Review the difference before you commit it.
 
 mod counter;
+mod echoes;
 mod hostile;
 mod late;
 mod script;

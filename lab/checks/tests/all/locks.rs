@@ -5,6 +5,7 @@ mod handover;
 mod leases;
 mod links;
 mod observers;
+mod overload;
 mod rate;
 mod rivals;
 pub(crate) mod round_trips;

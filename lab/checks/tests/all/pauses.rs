@@ -80,7 +80,7 @@ const ROWS: &[Row] = &[
     ("Count: members reported as failed in 20 s with 10 % loss", small(counts([0; 4])), false_failures),
     ("Count: datagrams of the busiest idle member in 10 s", counts([55, 100, 200, 300]), |setup| idle_work(setup, Bench::datagrams)),
     ("Count: wake-ups of the busiest idle member in 10 s", counts([85, 75, 75, 75]), |setup| idle_work(setup, Bench::wake_ups)),
-    ("Count: datagrams of all members for 10 attempts", counts([180, 265, 430, 620]), |setup| busy_work(setup, Bench::datagrams)),
+    ("Count: datagrams of all members for 10 attempts", counts([180, 265, 440, 650]), |setup| busy_work(setup, Bench::datagrams)),
     ("Count: wake-ups of all members for 10 attempts", small(counts([95; 4])), |setup| busy_work(setup, Bench::wake_ups)),
     ("Count: calls of all members to the witness in 15 s", counts([14, 8, 10, 12]), |setup| witness_calls(setup, None)),
     ("The same while each call fails", counts([32, 44, 65, 88]), |setup| witness_calls(setup, Some(WitnessFault::Error))),

@@ -48,6 +48,7 @@ impl Space {
                     Action::CreateGroup(..) => "creates a group".to_owned(),
                     Action::Campaign => "campaigns".to_owned(),
                     Action::Heartbeat => "starts a round".to_owned(),
+                    Action::Flush => "appends its waiting changes".to_owned(),
                     Action::Open => "appends Open".to_owned(),
                     Action::Learn(raft_id) => format!("adds {} as a learner", peer(raft_id)),
                     Action::Fill(raft_id) => format!("fills a seat with {}", peer(raft_id)),

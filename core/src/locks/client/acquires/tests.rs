@@ -1,8 +1,11 @@
 //! Tests of the stages of a request, and of its numbers.
 
 use super::super::lines::MIN_DEPTH;
-use super::super::tests::{at, group, raft_id, spec};
+use super::super::tests::{at, link, spec};
+use super::super::{burst, window};
 use super::*;
+use crate::locks::call::{Denial, LockCall};
+use crate::locks::limits::MAX_LIST;
 use alloc::format;
 
 /// Requests with a leader, whose replies the test makes up.
@@ -17,16 +20,20 @@ impl Fixture {
     fn new() -> Self {
         Self {
             acquires: Acquires::default(),
-            link: Link::new(Some((group(), raft_id(1)))),
+            link: link(),
             out: Actions::default(),
             last_id: 0,
         }
     }
 
     fn request(&mut self, spec: LockSpec) -> LockId {
+        self.request_until(spec, None)
+    }
+
+    fn request_until(&mut self, spec: LockSpec, deadline: Option<Deadline>) -> LockId {
         self.last_id += 1;
         let id = LockId(self.last_id);
-        self.acquires.insert(at(0), id, spec, None);
+        self.acquires.insert(at(0), id, spec, deadline, &mut self.link);
         id
     }
 
@@ -37,7 +44,7 @@ impl Fixture {
     /// Returns the requests whose acquires are sent at this time.
     fn send(&mut self, millis: u64) -> Vec<LockId> {
         self.out.calls.clear();
-        self.acquires.send_due(at(millis), &self.link, &mut self.out);
+        self.acquires.send_due(at(millis), &mut self.link, &mut self.out);
 
         let id_of = |call: &LockCall| match *call {
             LockCall::Acquire { request, .. } => Some(self.acquires.get(request)?.id),
@@ -47,26 +54,29 @@ impl Fixture {
     }
 
     fn number(&self, id: LockId) -> RequestNumber {
-        self.acquires.number_of(id).expect("the request is submitted")
+        self.acquires
+            .stage_of(id)
+            .and_then(Stage::number)
+            .expect("the request is submitted")
     }
 
     fn queue(&mut self, id: LockId) {
-        self.acquires.on_queued(at(0), self.number(id));
+        self.acquires.on_queued(at(0), self.number(id), &mut self.link);
     }
 
     fn grant(&mut self, id: LockId) {
-        self.acquires.on_granted(at(0), self.number(id));
+        self.acquires.on_granted(at(0), self.number(id), &mut self.link);
     }
 
     fn deny(&mut self, millis: u64, id: LockId, denial: Denial) {
         let request = self.number(id);
         self.acquires
-            .on_denied(at(millis), request, denial, &self.link, &mut self.out);
+            .on_denied(at(millis), request, denial, &mut self.link, &mut self.out);
     }
 
     fn cancel(&mut self, id: LockId) {
         self.acquires
-            .cancel(at(0), id, &self.link, &mut self.out)
+            .cancel(at(0), id, &mut self.link, &mut self.out)
             .unwrap();
     }
 }
@@ -102,22 +112,21 @@ fn lowest_open_skips_queued_requests_but_not_cancelled_requests() {
     assert_eq!(node.acquires.lowest_open(), RequestNumber(2));
     node.cancel(last);
     assert_eq!(node.acquires.lowest_open(), RequestNumber(2));
-    node.acquires.on_cancelled(at(3), RequestNumber(2));
+    node.acquires
+        .on_cancelled(at(3), RequestNumber(2), &mut node.link);
     assert_eq!(node.acquires.lowest_open(), RequestNumber(3));
     node.cancel(first);
     assert_eq!(node.acquires.lowest_open(), RequestNumber(3));
 }
 
 #[test]
-fn reply_to_one_of_several_copies_measures_no_round_trip() {
+fn second_copy_is_marked_so_that_it_measures_no_round_trip() {
     let mut node = Fixture::new();
     let id = node.request(exclusive());
-    let request = node.number(id);
-    let queued = LockReply::Queued { request };
-    node.send(0);
-    assert_eq!(node.acquires.round_trip(at(3), &queued), Some(at(3) - at(0)));
-    node.send(500);
-    assert_eq!(node.acquires.round_trip(at(503), &queued), None);
+    for (millis, is_repeat) in [(0, false), (500, true)] {
+        node.send(millis);
+        assert_eq!(node.acquires.sent(node.number(id)).unwrap().is_repeat, is_repeat);
+    }
 }
 
 #[test]
@@ -136,7 +145,8 @@ fn request_that_is_renumbered_again_and_again_is_paced() {
             if is_crowded {
                 node.deny(millis, id, Denial::Crowded);
             } else {
-                node.acquires.on_cancelled(at(millis), node.number(id));
+                node.acquires
+                    .on_cancelled(at(millis), node.number(id), &mut node.link);
             }
         }
         assert_eq!(copies, 11);
@@ -147,6 +157,7 @@ fn request_that_is_renumbered_again_and_again_is_paced() {
 fn keepalives_precede_acquires() {
     let mut node = Fixture::new();
     let [_, last] = [(); 2].map(|()| node.request(exclusive()));
+    node.send(0);
     node.queue(last);
     node.send(950);
 
@@ -162,6 +173,7 @@ fn keepalives_of_many_waiters_are_paced() {
     let mut node = Fixture::new();
     for number in 0..(burst::GROUP + 3) * MAX_LIST {
         let id = node.request(of_key(number));
+        node.send(0);
         node.queue(id);
     }
 
@@ -227,18 +239,19 @@ fn full_line_delays_no_request_of_another_kind() {
 }
 
 #[test]
-fn full_window_delays_only_requests_that_wait() {
+fn full_window_delays_only_requests_of_the_same_kind() {
     let mut node = Fixture::new();
-    let ids = Vec::from_iter((0..MAX_UNANSWERED + 3).map(|number| node.request(of_key(number))));
+    let ids = Vec::from_iter((0..window::SIZE + 3).map(|number| node.request(of_key(number))));
     let attempt = node.request(without_wait(exclusive()));
-    assert_eq!(node.send(0), [&ids[..MAX_UNANSWERED], &[attempt]].concat());
+    assert_eq!(node.send(0), [&ids[..window::SIZE], &[attempt]].concat());
     assert_eq!(node.acquires.count_unanswered(at(2000)), node.acquires.len());
 
     // Every kind of answer makes room.
+    node.grant(attempt);
     node.grant(ids[0]);
     node.queue(ids[1]);
     node.deny(0, ids[2], Denial::OtherCapacity(2));
-    assert_eq!(node.send(0), ids[MAX_UNANSWERED..]);
+    assert_eq!(node.send(0), ids[window::SIZE..]);
 }
 
 #[test]
@@ -275,38 +288,105 @@ fn deferred_requests_time_out_together() {
         answer: at(5000),
         queue: at(100),
     });
-    for id in 1..=100 {
-        node.acquires.insert(at(0), LockId(id), exclusive(), deadline);
+    for _ in 0..100 {
+        node.request_until(exclusive(), deadline);
     }
     for id in node.send(0) {
         node.queue(id);
     }
 
-    node.acquires.expire(at(99), &node.link, &mut node.out);
+    node.acquires.expire(at(99), &mut node.link, &mut node.out);
     assert_eq!(node.acquires.len(), 100);
-    node.acquires.expire(at(100), &node.link, &mut node.out);
+    node.acquires.expire(at(100), &mut node.link, &mut node.out);
     assert_eq!((node.out.events.len(), node.acquires.cancels()), (100, MIN_DEPTH));
 }
 
 #[test]
-fn only_a_burst_waits_for_room_in_the_table_and_not_forever() {
+fn requests_wait_for_room_in_the_table_until_none_has_found_any_for_five_seconds() {
     let mut node = Fixture::new();
-    let ids = Vec::from_iter((0..=MAX_UNANSWERED).map(|number| node.request(of_key(number))));
+    let ids = Vec::from_iter((0..3).map(|number| node.request(of_key(number))));
+    let attempt = node.request(without_wait(exclusive()));
     let error = LockError::TableFull;
     let failed = |id| LockEvent::Failed { id, error };
 
-    let last = ids[MAX_UNANSWERED];
-    node.deny(0, ids[0], Denial::TableFull);
-    node.deny(0, last, Denial::TableFull);
-    assert!(node.send(4999).contains(&last));
-    node.deny(4999, last, Denial::TableFull);
-    assert_eq!(node.out.events, [failed(ids[0])]);
+    node.send(0);
+    for &id in ids.iter().chain([&attempt]) {
+        node.deny(0, id, Denial::TableFull);
+    }
+    assert_eq!(node.out.events, [failed(attempt)]);
 
-    // Only the grant of a request that was refused shows that the table has had room.
-    node.acquires.on_granted(at(5000), node.number(ids[1]));
-    node.send(6000);
-    node.deny(6000, last, Denial::TableFull);
-    assert_eq!(node.out.events, [failed(ids[0]), failed(last)]);
+    for millis in (1000..=9000).step_by(1000) {
+        assert!(node.send(millis).contains(&ids[0]));
+        assert_eq!(node.out.events.len(), 1);
+        if millis == 4000 {
+            node.grant(ids[1]);
+        }
+        node.deny(millis, ids[0], Denial::TableFull);
+    }
+    assert_eq!(node.out.events, [failed(attempt), failed(ids[0])]);
+}
+
+fn until(millis: u64) -> Option<Deadline> {
+    Some(Deadline {
+        answer: at(millis),
+        queue: at(millis),
+    })
+}
+
+#[test]
+fn request_that_has_waited_too_long_for_room_is_not_sent() {
+    let mut node = Fixture::new();
+    let ids = Vec::from_iter((0..window::SIZE).map(|number| node.request(of_key(number))));
+    let late = node.request_until(exclusive(), until(190));
+    let next = node.request_until(exclusive(), until(5000));
+    node.send(0);
+
+    node.grant(ids[0]);
+    assert_eq!(node.send(150), [next]);
+    node.acquires.expire(at(190), &mut node.link, &mut node.out);
+    let error = LockError::Timeout;
+    assert_eq!(node.out.events, [LockEvent::Failed { id: late, error }]);
+    assert_eq!(node.acquires.cancels(), 0);
+}
+
+#[test]
+fn waiter_withdraws_shortly_before_its_deadline() {
+    let mut node = Fixture::new();
+    let id = node.request_until(exclusive(), until(900));
+    node.send(0);
+    node.queue(id);
+    assert_eq!(node.acquires.next_timeout(&node.link), Some(at(600)));
+
+    node.send(600);
+    let request = node.number(id);
+    assert_eq!(node.out.calls, [LockCall::Withdraw { request }]);
+    assert_eq!(node.acquires.next_timeout(&node.link), Some(at(900)));
+}
+
+#[test]
+fn cancelled_waiter_passes_its_number_only_to_an_identical_one() {
+    let mut node = Fixture::new();
+    let first = node.request(exclusive());
+    let other = node.request(spec(5000));
+    node.send(0);
+    let heir = node.request(exclusive());
+    node.send(7);
+    for id in [first, other, heir] {
+        node.queue(id);
+    }
+
+    node.cancel(first);
+    node.send(8);
+    assert!(matches!(
+        node.out.calls[..],
+        [LockCall::Cancel {
+            request: RequestNumber(3),
+            ..
+        }]
+    ));
+    let open = node.acquires.get(RequestNumber(1)).unwrap();
+    assert_eq!((open.id, open.numbered_at), (heir, at(0)));
+    assert_eq!(node.number(other), RequestNumber(2));
 }
 
 quickcheck::quickcheck! {
@@ -315,7 +395,8 @@ quickcheck::quickcheck! {
         let mut node = Fixture::new();
         for (step, which, count) in steps {
             let specs = [exclusive(), units(1, 40), units(39, 40), of_key(1), without_wait(exclusive())];
-            let numbers = node.acquires.submissions.keys().copied();
+            node.send(0);
+            let numbers = node.acquires.requests.values().filter_map(|acquire| acquire.stage.number());
             let numbers = Vec::from_iter(numbers.skip(usize::from(which % 20)).take(count.into()));
             let ids = node.acquires.requests.keys().copied();
             let ids = Vec::from_iter(ids.skip(which.into()).take(count.into()));
@@ -330,26 +411,29 @@ quickcheck::quickcheck! {
                 0 => deny(Denial::Crowded),
                 1 => deny(Denial::TableFull),
                 2 => deny(Denial::NotOpen),
-                3 => numbers.iter().for_each(|&request| acquires.on_queued(at(0), request)),
-                4 => numbers.iter().for_each(|&request| acquires.on_granted(at(0), request)),
-                5 => numbers.iter().for_each(|&request| acquires.on_cancelled(at(0), request)),
-                6 => acquires.on_unknown(at(0), &numbers),
-                7 => acquires.abandon(at(0)),
+                3 => numbers.iter().for_each(|&request| acquires.on_queued(at(0), request, link)),
+                4 => numbers.iter().for_each(|&request| acquires.on_granted(at(0), request, link)),
+                5 => numbers.iter().for_each(|&request| acquires.on_cancelled(at(0), request, link)),
+                6 => acquires.on_unknown(at(0), &numbers, link),
+                7 => acquires.abandon(at(0), link),
                 8 => ids.into_iter().for_each(|id| node.cancel(id)),
                 _ => drop(node.request_many(count.into(), &specs[usize::from(which) % specs.len()])),
             }
 
-            let Acquires { sends, keepalives, submissions, windows, .. } = &node.acquires;
-            let unanswered = windows.waiting.unanswered.len() + windows.trying.unanswered.len();
-            assert_eq!(sends.len(), unanswered);
-            assert_eq!(sends.len() + keepalives.len(), submissions.len());
+            let Acquires { requests, ready, unanswered, queued, keepalives, .. } = &node.acquires;
+            let admitted = requests.values().filter(|acquire| acquire.stage != Stage::Deferred).count();
+            assert_eq!(admitted, ready.len() + unanswered.len() + queued.len());
+            assert_eq!(keepalives.len(), queued.len());
         }
 
-        node.send(1000);
-        while let Some(request) = node.acquires.submissions.first_key() {
-            node.acquires.on_granted(at(1000), request);
+        loop {
+            node.send(1000);
+            let Fixture { acquires, link, .. } = &mut node;
+            let numbers = Vec::from_iter(acquires.requests.values().filter_map(|acquire| acquire.stage.number()));
+            if numbers.is_empty() {
+                return acquires.requests.is_empty() && acquires.lines == Lines::default();
+            }
+            numbers.into_iter().for_each(|request| acquires.on_granted(at(1000), request, link));
         }
-        let Acquires { requests, lines, windows, .. } = &node.acquires;
-        requests.is_empty() && *lines == Lines::default() && *windows == Windows::default()
     }
 }

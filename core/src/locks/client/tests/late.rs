@@ -201,6 +201,7 @@ fn renewals_are_split_into_messages_that_fit() {
     let mut client = client();
     for token in 1..=2 * MAX_LIST as u64 + 1 {
         client.acquire(at(0), spec(10_000), None).unwrap();
+        timeout(&mut client, 0);
         let reply = LockReply::Granted(Grant {
             request: RequestNumber(token),
             token: Token(token),
@@ -259,11 +260,12 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
 
-    client.set_leader(at(10), None);
     client.release(at(10), id, &mut Actions::default()).unwrap();
-    for _ in 0..MAX_OPEN - 1 {
-        let id = client.acquire(at(20), spec(10_000), None).unwrap();
-        client.release(at(20), id, &mut Actions::default()).unwrap();
+    for request in (2..=MAX_OPEN).map(RequestNumber) {
+        client.acquire(at(20), spec(10_000), None).unwrap();
+        timeout(&mut client, 20);
+        let reason = Denial::OtherCapacity(2);
+        handle_reply(&mut client, 20, &LockReply::Denied { request, reason });
     }
     client.acquire(at(20), spec(10_000), None).unwrap();
 
@@ -310,7 +312,7 @@ fn refused_acquire_is_cancelled_when_sent_twice() {
         if copies == 2 {
             assert_eq!(timeout(&mut client, 200).calls.len(), 1);
         }
-        let (request, reason) = (RequestNumber(1), Denial::TableFull);
+        let (request, reason) = (RequestNumber(1), Denial::TooManyWaiters(1));
         assert_eq!(
             handle_reply(&mut client, 210, &LockReply::Denied { request, reason }).len(),
             1

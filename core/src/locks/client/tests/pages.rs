@@ -67,6 +67,7 @@ fn pages_of_one_answer_are_joined_in_any_order() {
 fn list_ends_before_a_lost_page() {
     let mut client = client();
     let (id, pages) = list(&mut client, 0);
+    client.on_direct_reply(at(1), raft_id(1), &page(id, 100, 0, 5));
     for index in [0, 1, 3, 4] {
         handle_reply(&mut client, 1, &page(id, 100, index, 5));
     }
@@ -79,6 +80,7 @@ fn list_ends_before_a_lost_page() {
 fn lost_first_page_is_requested_alone() {
     let mut client = client();
     let (id, _) = list(&mut client, 0);
+    client.on_direct_reply(at(1), raft_id(1), &page(id, 100, 1, 3));
     handle_reply(&mut client, 1, &page(id, 100, 1, 3));
     assert_eq!(pages_asked(&mut client, 26), 1);
 

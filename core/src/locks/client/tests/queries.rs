@@ -51,6 +51,7 @@ fn watch_reports_each_version_once_until_cancelled() {
     let mut client = client();
     let id = client.watch(at(0), Key::new("a").unwrap()).unwrap();
     let call = LockCall::Watch {
+        is_exempt: false,
         request: RequestNumber(id.0),
         key: Key::new("a").unwrap(),
     };
@@ -107,7 +108,11 @@ fn cancelled_queries_make_room_for_new_ones() {
     for token in 1..=MAX_QUERIES as u64 {
         ids.push(client.revoke(at(0), Token(token), at(5000)).unwrap());
     }
-    assert_eq!(timeout(&mut client, 0).calls.len(), 32, "one burst");
+    assert_eq!(
+        timeout(&mut client, 0).calls.len(),
+        window::SIZE / 2,
+        "one window"
+    );
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
     assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
     for id in ids {

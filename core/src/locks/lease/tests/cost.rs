@@ -27,7 +27,15 @@ fn expiry_visits_no_other_holders_when_many_end() {
         leader.acquire(9_000, 2, 1, units(u32::MAX, u32::MAX));
         let request = RequestNumber(2);
         let key = Key::new("a").unwrap();
-        leader.call(9_000, 2, &LockCall::Watch { request, key });
+        leader.call(
+            9_000,
+            2,
+            &LockCall::Watch {
+                request,
+                key,
+                is_exempt: false,
+            },
+        );
         leader.commit(9_000);
 
         let before = VISITS.get();

@@ -12,7 +12,15 @@ fn notifications(leader: &mut Leader) -> Vec<(u8, u64)> {
 
 fn watch(leader: &mut Leader, now: u64, from: u8, key: &str) {
     let (request, key) = (RequestNumber(1), Key::new(key).unwrap());
-    leader.call(now, from, &LockCall::Watch { request, key });
+    leader.call(
+        now,
+        from,
+        &LockCall::Watch {
+            request,
+            key,
+            is_exempt: false,
+        },
+    );
 }
 
 #[test]
@@ -99,4 +107,31 @@ fn version_is_new_when_lock_returns_to_an_earlier_state() {
     notifications(&mut leader);
     watch(&mut leader, 1000, 7, "a");
     assert_ne!(notifications(&mut leader), before);
+}
+
+#[test]
+fn exempt_watch_gets_room_among_five_times_too_many_others() {
+    let mut leader = Leader::new(0);
+    for number in 0..5 * 4096 {
+        watch(&mut leader, 0, 7, &alloc::format!("{number}"));
+    }
+
+    // A watch that was not kept gets a new version each time.
+    for (is_exempt, is_kept) in [(false, false), (true, true)] {
+        leader.replies.clear();
+        for now in [1, 2] {
+            let (request, key) = (RequestNumber(1), Key::new("shards:a").unwrap());
+            leader.call(
+                now,
+                8,
+                &LockCall::Watch {
+                    request,
+                    key,
+                    is_exempt,
+                },
+            );
+        }
+        let versions = notifications(&mut leader);
+        assert_eq!(versions[0] == versions[1], is_kept);
+    }
 }

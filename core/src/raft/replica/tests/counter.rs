@@ -22,7 +22,7 @@ impl Counter {
     }
 
     pub(super) fn increment(&mut self) -> Option<Index> {
-        self.raft.propose(&1_u64.encode())
+        self.raft.propose(1_u64.encode())
     }
 
     pub(super) fn receive(

@@ -434,13 +434,13 @@ fn committed_entries_name_gate_and_own_term() {
     let out = &mut Vec::new();
     assert!(leader.start_bootstrap());
     leader.create_group(NOW, 0, Founders::Quorum, out).unwrap();
-    leader.propose(b"closed");
+    leader.propose(*b"closed");
     assert!(leader.open(NOW));
-    leader.propose(b"inherited");
+    leader.propose(*b"inherited");
     leader.step_down();
     leader.campaign(out);
-    leader.propose(b"own");
-    assert_eq!(leader.propose(&[0; 990]), None);
+    leader.propose(*b"own");
+    assert_eq!(leader.propose([0; 990]), None);
     leader.heartbeat(out);
     let mut entries = Vec::new();
     while let Some(entry) = leader.poll_committed() {

@@ -455,22 +455,24 @@ impl Ledger {
             }
             Command::Open => state.is_open = true,
             Command::Data(ref data) => {
-                let change = require!(
+                let changes = require!(
                     LogIsWellFormed,
                     Change::from_entry(data),
                     "entry {index} is malformed"
                 )?;
-                let expired_by = match change {
-                    Change::Expire { .. } => self.leaders.get(&term).copied(),
-                    _ => None,
-                };
-                let end = LeaseEnd {
-                    at: appended,
-                    committed_at: at.now,
-                    expired_by,
-                };
-                self.apply_change(Position { term, index }, &change, end, &state, diff)?;
-                state.counter = self.table.last_token();
+                for change in changes {
+                    let expired_by = match change {
+                        Change::Expire { .. } => self.leaders.get(&term).copied(),
+                        _ => None,
+                    };
+                    let end = LeaseEnd {
+                        at: appended,
+                        committed_at: at.now,
+                        expired_by,
+                    };
+                    self.apply_change(Position { term, index }, &change, end, &state, diff)?;
+                    state.counter = self.table.last_token();
+                }
             }
         }
 
@@ -568,7 +570,7 @@ impl Ledger {
 
         // Comparing tables is slow, and a difference persists. So compare after every snapshot, and otherwise
         // only once per as many entries as there are locks.
-        let step = 8 + self.table.locks().len() as Index;
+        let step = 8 + self.table.lock_count() as Index;
         let is_due = before
             .is_none_or(|before| before.base != view.summary.base || before.applied / step < applied / step);
         // The ledger keeps only the table after the last committed entry.

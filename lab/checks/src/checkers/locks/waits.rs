@@ -179,13 +179,13 @@ impl LockChecker {
 
         // The limits are soft: a request for a lock in use is admitted, but the lock may be gone by the time
         // the request is applied.
-        let fits = table.locks().len() <= 2 * config.max_locks as usize
-            && waiters <= 2 * config.max_waiters as usize;
+        let fits =
+            table.lock_count() <= 2 * config.max_locks as usize && waiters <= 2 * config.max_waiters as usize;
         check!(
             MemoryIsBounded,
             fits,
             "{leader} has {} locks, and {waiters} waiters for one",
-            table.locks().len()
+            table.lock_count()
         )
     }
 

@@ -203,7 +203,9 @@ impl Lessor {
         self.begin_term_if_new(now, term);
 
         let (sent_at, tokens) = match call {
-            LockCall::Acquire { sent_at, .. } | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
+            LockCall::Acquire { sent_at, .. }
+            | LockCall::Acquires { sent_at, .. }
+            | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
             LockCall::Renew { sent_at, tokens } => (sent_at, &tokens[..]),
             LockCall::Raise { sent_at, token, .. } => (sent_at, std::slice::from_ref(token)),
             _ => return,
@@ -364,13 +366,16 @@ impl Lessor {
         let first = self.last + 1;
         self.last = now.replica.last().index;
 
-        for entry in (first..=self.last).filter_map(|index| now.replica.log()?.get(index)) {
-            let raft::Command::Data(data) = &entry.command else {
-                continue;
-            };
+        let entries = (first..=self.last).filter_map(|index| now.replica.log()?.get(index));
+        let appended = entries.filter_map(|entry| match &entry.command {
+            raft::Command::Data(data) => Change::from_entry(data),
+            _ => None,
+        });
 
-            match Change::from_entry(data) {
-                Some(Change::Expire { token }) => {
+        // A change counts from when it is decided, even if it still waits for its entry.
+        for change in appended.flatten().chain(now.service.batch().iter().cloned()) {
+            match change {
+                Change::Expire { token } => {
                     let owed = self.owed.get(&token).copied().unwrap_or_default();
                     check!(
                         LeaseExpiresAfterPromises,
@@ -380,17 +385,17 @@ impl Lessor {
                     )?;
                     self.ended.insert(token);
                 }
-                Some(Change::Grant { offer, .. }) => {
+                Change::Grant { offer, .. } => {
                     check!(
                         QueueGrantIsShort,
                         Duration::from_millis(offer.lease.into()) <= now.config.waiter_ttl,
                         "appends {offer:?} for a waiter (first lease)"
                     )?;
                 }
-                Some(Change::Release { token, .. }) => {
+                Change::Release { token, .. } => {
                     self.ended.insert(token);
                 }
-                Some(Change::DropOwner { node }) => {
+                Change::DropOwner { node } => {
                     let owner = now.world.find(node).map(|index| now.world.process(index));
                     check!(
                         OnlyLeaverLosesLocks,

@@ -60,7 +60,7 @@ fn waiters_are_granted_lock_in_turn() {
     // Followers learn of the last commit with the next heartbeat.
     sim.run_for(Duration::from_millis(250));
     for &node in &nodes {
-        assert_eq!(sim.table(node).locks().len(), 0);
+        assert_eq!(sim.table(node).lock_count(), 0);
     }
 }
 
@@ -134,7 +134,7 @@ fn client_reaches_leader_through_other_members() {
 
         sim.with(client, |cx| cx.unlock(id)).unwrap();
         sim.run_for(Duration::from_secs(1));
-        assert_eq!(sim.table(leader).locks().len(), 0);
+        assert_eq!(sim.table(leader).lock_count(), 0);
 
         sim.heal();
         sim.run_for(Duration::from_secs(10));
@@ -212,7 +212,7 @@ fn departure_before_leader_crash(known_for: Duration) {
 
     sim.run_for(known_for);
     assert!(sim.grant(holder, held).is_some());
-    let knows = |&node: &NodeIndex| sim.table(node).locks().len() > 0;
+    let knows = |&node: &NodeIndex| sim.table(node).lock_count() > 0;
     assert_eq!(others.iter().all(knows), long);
 
     sim.partition(&[leader], &others);

@@ -73,6 +73,7 @@ fn requests_are_not_multiplied_while_leader_stalls() {
     let first = sim.node_of(follower).stats().bytes_sent - before;
     sim.run_for(ms(50));
     let all = sim.node_of(follower).stats().bytes_sent - before;
-    assert!(all < first * 4, "{all} bytes, {first} without retransmissions");
+    // Each wait is twice as long as the one before.
+    assert!(all < first * 6, "{all} bytes, {first} without retransmissions");
     assert_eq!(sim.node_of(follower).stats().dropped(DropReason::OutboxFull), 0);
 }

@@ -5,7 +5,9 @@ pub(crate) mod many_locks;
 use crate::{ms, secs};
 use quorate_checks::{Grant, Stage, checked};
 use quorate_core::{Config, LockError, LockEvent, LockFilter, LockId, LockRequest, Locks};
-use quorate_sim::{Cx, Duration, Link, NodeIndex, RELEASED_WITNESS, Schedule, config};
+use quorate_sim::{
+    Cx, Delay, Duration, FaultKind, HostSet, Link, NodeIndex, RELEASED_WITNESS, Schedule, config,
+};
 
 /// The delay of each datagram: half a round trip.
 const DELAY: Duration = Duration::from_micros(500);
@@ -14,7 +16,11 @@ const KEY: &str = "the lock";
 /// Starts replicas with a witness, and waits until the leader has filled its seats. The leader comes first in the result,
 /// and the replicas without a seat come last.
 fn start(replicas: usize, config: Config) -> (Stage, Vec<NodeIndex>) {
-    let mut sim = Stage::from(checked().seed(1).link(Link::default().delay(DELAY, DELAY)));
+    start_on(Link::default().delay(DELAY, DELAY), replicas, config)
+}
+
+fn start_on(link: Link, replicas: usize, config: Config) -> (Stage, Vec<NodeIndex>) {
+    let mut sim = Stage::from(checked().seed(1).link(link));
     let config = config.locks(Locks::witness(RELEASED_WITNESS));
     let mut nodes = sim.join_all(replicas, config);
     sim.run_for(secs(20));
@@ -38,19 +44,19 @@ fn await_event<T>(
     sim.await_value("the answer to a call", secs(5), find).unwrap()
 }
 
-/// Returns the round trips from a call at one node to an event at another node, or at the same one.
+/// Returns the round trips from a call at a node to its answer, if a datagram takes `delay`.
 fn count(
     sim: &mut Stage,
-    (caller, receiver): (NodeIndex, NodeIndex),
+    (node, delay): (NodeIndex, Duration),
     call: impl FnOnce(&mut Cx<'_>),
     is_answer: fn(&LockEvent) -> bool,
 ) -> f64 {
-    sim.run_for(ms(10));
+    sim.run_for(20 * delay);
     let began = sim.now();
-    let first = sim.lock_events(receiver).len();
-    sim.with(caller, call);
-    await_event(sim, receiver, first, |event| is_answer(event).then_some(()));
-    ((sim.now() - began).as_secs_f64() / DELAY.as_secs_f64()).round() / 2.0
+    let first = sim.lock_events(node).len();
+    sim.with(node, call);
+    await_event(sim, node, first, |event| is_answer(event).then_some(()));
+    ((sim.now() - began).as_secs_f64() / delay.as_secs_f64()).round() / 2.0
 }
 
 fn release(id: LockId) -> impl FnOnce(&mut Cx<'_>) {
@@ -58,8 +64,8 @@ fn release(id: LockId) -> impl FnOnce(&mut Cx<'_>) {
 }
 
 /// Returns the round trips of a grant, a denial, a list, a lock from the queue, and a confirmed release.
-fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
-    let here = (node, node);
+fn round_trips(sim: &mut Stage, node: NodeIndex, delay: Duration) -> [f64; 5] {
+    let here = (node, delay);
     let is_grant = |event: &LockEvent| matches!(event, LockEvent::Granted { .. });
 
     let mut held = None;
@@ -78,7 +84,9 @@ fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
     let list = |cx: &mut Cx<'_>| _ = cx.list_locks(LockFilter::new(), None);
     let list = count(sim, here, list, |event| matches!(event, LockEvent::Listed { .. }));
 
-    let waiter = sim.queue(node, LockRequest::new(KEY).wait(secs(60))).unwrap();
+    let waiter = sim
+        .request_lock(node, LockRequest::new(KEY).wait(secs(60)))
+        .unwrap();
     let handover = count(sim, here, release(held.unwrap()), is_grant);
 
     let is_confirmed = |event: &LockEvent| matches!(event, LockEvent::ReleaseConfirmed { .. });
@@ -96,19 +104,67 @@ fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
 fn each_call_takes_its_documented_round_trips() {
     let leader = [1.0; 5];
     let paired = [1.0, 1.0, 2.0, 1.0, 1.0];
+    let echoed = [1.5, 1.5, 2.0, 1.5, 1.5];
     let other = [2.0; 5];
     let cases: [(u8, &[[f64; 5]]); 6] = [
         (5, &[[0.0; 5]]),
         (5, &[leader, paired]),
         (5, &[leader, paired, paired]),
         (5, &[leader, paired, paired, other]),
-        (5, &[leader, other, other, other, other]),
+        (5, &[leader, echoed, echoed, echoed, echoed]),
         (3, &[leader, paired, paired, other, other]),
     ];
-    for (max_voters, expected) in cases {
-        let (mut sim, nodes) = start(expected.len(), config().max_voters(max_voters));
-        let counted = Vec::from_iter(nodes.iter().map(|&node| round_trips(&mut sim, node)));
-        assert_eq!(counted, expected, "with max_voters = {max_voters}");
+    for delay in [DELAY, ms(25), ms(75)] {
+        for longest in [delay, delay * 11 / 10] {
+            for (max_voters, expected) in cases {
+                let link = Link::default().delay(delay, longest);
+                let (mut sim, nodes) = start_on(link, expected.len(), config().max_voters(max_voters));
+                let counted = Vec::from_iter(nodes.iter().map(|&node| round_trips(&mut sim, node, delay)));
+                assert_eq!(
+                    counted, expected,
+                    "max_voters = {max_voters}, {delay:?} to {longest:?}"
+                );
+            }
+        }
+    }
+}
+
+/// Within a zone, a datagram takes a tenth of the time.
+#[test]
+fn call_crosses_between_zones_only_there_and_back() {
+    const REPLICAS: usize = 10;
+
+    let mut sim = Stage::from(checked().seed(1).link(Link::default().delay(DELAY, DELAY)));
+    let mut nodes = Vec::new();
+    for number in 0..REPLICAS {
+        let mut config = config().locks(Locks::witness(RELEASED_WITNESS));
+        config.zone = format!("zone-{}", number % 3);
+        nodes.extend(sim.join_all(1, config));
+        sim.run_for(secs(1));
+    }
+    sim.run_for(secs(20));
+
+    for zone in 0..3 {
+        let hosts = HostSet::of(nodes.iter().skip(zone).step_by(3).map(|&node| sim.host(node).0));
+        let delay = Delay::Constant(DELAY / 10);
+        sim.inject(
+            FaultKind::Delay {
+                from: hosts,
+                to: hosts,
+                delay,
+            },
+            secs(3600),
+        );
+    }
+
+    for node in nodes {
+        let [grant, denial, _, handover, release] = round_trips(&mut sim, node, DELAY);
+        assert!(
+            [grant, denial, handover, release]
+                .iter()
+                .all(|&trips| trips <= 1.0),
+            "{node:?}"
+        );
     }
 }
 

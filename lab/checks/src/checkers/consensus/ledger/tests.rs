@@ -118,7 +118,9 @@ impl FakeReplica {
                 Command::Open => decisions.is_open = true,
                 Command::Seat(change) => decisions.seats.apply(change),
                 Command::Data(ref data) => {
-                    self.table.apply(&Change::from_entry(data).unwrap());
+                    for change in Change::from_entry(data).unwrap() {
+                        self.table.apply(&change);
+                    }
                 }
                 _ => {}
             }
@@ -243,7 +245,7 @@ pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
         spec,
         offer: Offer::default(),
     };
-    Command::Data(change.to_entry().into())
+    Command::Data(quorate_core::internal::Wire::encode(&change).into())
 }
 
 #[test]
