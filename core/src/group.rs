@@ -542,14 +542,15 @@ impl Participant {
         ];
 
         // The announcement timer is always running, so there is always a next wake-up.
-        let latest = if self.wakeup.is_due {
+        let is_due = self.wakeup.is_due || view.raft.has_unsent();
+        let latest = if is_due {
             now
         } else {
             self.gossip.announcer.poll_timeout()
         };
         self.wakeup.duties_at = deadlines.into_iter().flatten().fold(latest, Instant::min);
 
-        let has_traffic = self.locks.has_batch() || view.raft.has_unsent() || self.has_backlog_due();
+        let has_traffic = self.locks.has_batch() || self.has_backlog_due();
         let traffic = [has_traffic.then_some(now), self.calls.client.poll_timeout()];
         self.wakeup.at = traffic
             .into_iter()

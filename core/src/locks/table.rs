@@ -113,6 +113,10 @@ impl Lock {
         self.queue.values()
     }
 
+    pub(super) fn last_waiter(&self) -> Option<&Waiter> {
+        self.queue.values().next_back()
+    }
+
     /// Returns the waiters that have this priority.
     pub(super) fn queue_of(&self, priority: u8) -> impl Iterator<Item = &Waiter> {
         let places = QueuePosition::new(priority, 0)..=QueuePosition::new(priority, u64::MAX);

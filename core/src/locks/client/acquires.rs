@@ -12,7 +12,7 @@ mod tests;
 use super::Actions;
 use super::clock::Sent;
 use super::flights::Flights;
-use super::lines::{Exit, Lines};
+use super::lines::{Exit, Lines, Place};
 use super::link::Link;
 use super::pending::PendingCalls;
 use super::window::{Lane, Queue};
@@ -25,7 +25,6 @@ use crate::locks::outcome::LockEvent;
 use crate::locks::request::Deadline;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use answers::FullTable;
 
 /// Time after which a request without a reply counts as overdue.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
@@ -69,15 +68,15 @@ struct Acquire {
     deadline: Deadline,
     stage: Stage,
     is_resumable: bool,
-    /// Whether the leader's latest answer was that the table is full.
-    is_refused: bool,
+    /// Since when the leader has answered that the table is full.
+    refused_at: Option<Instant>,
     /// The earliest time for its next acquire, once the request has had to give up a number.
     paused_until: Option<Instant>,
 }
 
 impl Acquire {
     const fn lane(&self) -> Lane {
-        if self.is_refused {
+        if self.refused_at.is_some() {
             return Lane::Retries;
         }
         Lane::Acquires {
@@ -90,7 +89,7 @@ impl Acquire {
     /// because the first answer has its own deadline.
     fn expires_at(&self) -> Instant {
         match self.stage {
-            Stage::Ready | Stage::Late | Stage::Unanswered(_) if !self.is_refused => {
+            Stage::Ready | Stage::Late | Stage::Unanswered(_) if self.refused_at.is_none() => {
                 self.deadline.queue.max(self.deadline.answer)
             }
             _ => self.deadline.queue,
@@ -98,7 +97,7 @@ impl Acquire {
     }
 
     const fn timeout_error(&self) -> LockError {
-        if self.is_refused {
+        if self.refused_at.is_some() {
             LockError::TableFull
         } else {
             LockError::Timeout
@@ -137,7 +136,8 @@ pub(super) struct Acquires {
     keepalives: Timers<RequestNumber>,
     /// When each queued request leaves the queue, because a later grant would not arrive in time.
     withdrawals: Timers<LockId>,
-    full_table: Option<FullTable>,
+    /// When a refused request has last found room in the table.
+    found_room_at: Instant,
     /// The cancelled requests, each with its key.
     cancels: PendingCalls<RequestNumber, Key>,
     /// The requests in `cancels` that the leader had not queued.
@@ -156,7 +156,7 @@ impl Default for Acquires {
             queued: RisingMap::default(),
             keepalives: Timers::default(),
             withdrawals: Timers::default(),
-            full_table: None,
+            found_room_at: Instant::ZERO,
             cancels: PendingCalls::new(Lane::Cancels),
             unanswered_cancels: RisingSet::default(),
         }
@@ -172,18 +172,30 @@ impl Acquires {
         deadline: Option<Deadline>,
         link: &mut Link,
     ) {
-        let is_admitted = !spec.wait || self.lines.join(id, &spec);
+        let place = if spec.wait {
+            self.lines.join(id, &spec)
+        } else {
+            Place::Front
+        };
+        let is_admitted = place != Place::Deferred;
+
+        // Only a lock that may be free is worth an answer that comes after the end of the wait.
+        let mut deadline = deadline.unwrap_or(Deadline::NEVER);
+        if place != Place::Front {
+            deadline.answer = deadline.queue;
+        }
+
         let acquire = Acquire {
             spec,
             requested_at: now,
-            deadline: deadline.unwrap_or(Deadline::NEVER),
+            deadline,
             stage: if is_admitted {
                 Stage::Ready
             } else {
                 Stage::Deferred
             },
             is_resumable: false,
-            is_refused: false,
+            refused_at: None,
             paused_until: None,
         };
 
@@ -452,7 +464,7 @@ impl Acquires {
             .filter(|submission| {
                 self.requests
                     .get(&submission.id)
-                    .is_some_and(|acquire| !acquire.is_refused)
+                    .is_some_and(|acquire| acquire.refused_at.is_none())
             })
             .count();
 

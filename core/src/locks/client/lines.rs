@@ -33,6 +33,16 @@ impl LineId {
     }
 }
 
+/// Where a request joins its line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// It is admitted, and the lock may be free.
+    Front,
+    /// It is admitted, but the leader has queued earlier ones.
+    BehindWaiters,
+    Deferred,
+}
+
 /// Why a request leaves its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exit {
@@ -105,15 +115,19 @@ impl Line {
 pub(super) struct Lines(ChurnMap<LineId, Line>);
 
 impl Lines {
-    /// Adds a request at the end of its line, and returns whether it is admitted.
-    pub(super) fn join(&mut self, id: LockId, spec: &LockSpec) -> bool {
+    /// Adds a request at the end of its line.
+    pub(super) fn join(&mut self, id: LockId, spec: &LockSpec) -> Place {
         let line = self.0.get_or_insert_with(LineId::of(spec), Line::new);
 
         let is_admitted = line.deferred.is_empty() && line.try_admit(spec.units, spec.capacity);
         if !is_admitted {
             line.deferred.insert(id, spec.units);
+            Place::Deferred
+        } else if line.queued.is_empty() {
+            Place::Front
+        } else {
+            Place::BehindWaiters
         }
-        is_admitted
     }
 
     /// Removes a request, and returns the requests that are admitted as a result.

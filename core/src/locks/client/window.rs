@@ -1,7 +1,8 @@
 //! The client's flow control: how many calls of each kind may be waiting for the leader's answer.
 //!
 //! All kinds share one window. Once it is full, each *lane* that has calls still gets an equal share, so neither a
-//! flood nor a call that the leader cannot answer yet holds up another kind. Renewals and keepalives bypass it.
+//! flood nor a call that the leader cannot answer yet holds up another kind. Releases and cancels never wait for
+//! another lane, or locks would be taken faster than they are freed. Renewals and keepalives bypass the window.
 
 use crate::base::{Instant, RisingSet};
 use alloc::collections::BTreeMap;
@@ -26,8 +27,9 @@ pub(super) enum Lane {
     /// Queries for job records, which a new group does not answer at first.
     Reads,
     Lists,
-    /// Watches, revocations, and lists of one lock.
+    /// Revocations, and lists of one lock.
     Queries,
+    Watches,
 }
 
 impl Lane {
@@ -40,14 +42,15 @@ impl Lane {
             Self::Lists => 4,
             Self::Queries => 5,
             Self::Retries => 6,
-            Self::Acquires { may_wait, priority } => 7 + 2 * priority as usize + may_wait as usize,
+            Self::Watches => 7,
+            Self::Acquires { may_wait, priority } => 8 + 2 * priority as usize + may_wait as usize,
         }
     }
 
     /// Returns how much of the window a call takes, by the size of the call and its answer.
     const fn weight(self) -> usize {
         match self {
-            Self::Acquires { .. } | Self::Retries | Self::Releases | Self::Cancels => 1,
+            Self::Acquires { .. } | Self::Retries | Self::Releases | Self::Cancels | Self::Watches => 1,
             Self::Reads | Self::Queries => 2,
             Self::Lists => 8,
             Self::Records => 16,
@@ -69,11 +72,16 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn has_room(&self, lane: Lane) -> bool {
+        let rivals = if matches!(lane, Lane::Releases | Lane::Cancels) {
+            1
+        } else {
+            self.active
+        };
         self.total < SIZE
             || self
                 .used
                 .get(lane.index())
-                .is_none_or(|&used| used * self.active < SIZE)
+                .is_none_or(|&used| used * rivals < SIZE)
     }
 
     pub(super) fn take(&mut self, lane: Lane) {
@@ -195,16 +203,17 @@ mod tests {
     #[test]
     fn each_lane_gets_its_share_of_a_full_window() {
         let mut window = Window::default();
-        assert_eq!(fill(&mut window, Lane::Releases), SIZE);
+        assert_eq!(fill(&mut window, Lane::Retries), SIZE);
         assert_eq!(fill(&mut window, Lane::Lists), SIZE / 2 / 8);
 
         // The first lane gets no more room until it is below its share.
         for _ in 0..SIZE / 2 {
-            window.give_back(Instant::ZERO, Lane::Releases);
-            assert!(!window.has_room(Lane::Releases));
+            window.give_back(Instant::ZERO, Lane::Retries);
+            assert!(!window.has_room(Lane::Retries));
         }
-        window.give_back(Instant::ZERO, Lane::Releases);
-        assert_eq!(fill(&mut window, Lane::Releases), 1);
+        window.give_back(Instant::ZERO, Lane::Retries);
+        assert_eq!(fill(&mut window, Lane::Retries), 1);
+        assert_eq!(fill(&mut window, Lane::Releases), SIZE);
     }
 
     #[test]

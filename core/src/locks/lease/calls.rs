@@ -98,7 +98,15 @@ impl Leases {
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, round, actions),
             LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
             LockCall::Withdraw { request } => {
-                self.drop_waiter(ClientRequest { owner: from, request }, actions)
+                // A grant that comes too late only harms the waiters behind this one.
+                let lock = cx
+                    .table
+                    .waits_for(from, request)
+                    .and_then(|key| cx.table.lock(key));
+                let last = lock.and_then(Lock::last_waiter);
+                if last.is_some_and(|last| (last.owner, last.request) != (from, request)) {
+                    self.drop_waiter(ClientRequest { owner: from, request }, actions);
+                }
             }
             LockCall::Revoke { request, token } => self.revoke(cx, from, request, token, round, actions),
             LockCall::List {

@@ -9,22 +9,15 @@ use crate::locks::client::lines::Exit;
 use crate::locks::client::link::Link;
 use crate::locks::client::window::Lane;
 use crate::locks::error::LockError;
-use crate::locks::numbers::RequestNumber;
-use alloc::vec::Vec;
+use crate::locks::numbers::{LockId, RequestNumber};
+use alloc::collections::BTreeSet;
 
 /// Minimum time between the acquires for two successive new numbers. If every denial is lost, the leader
 /// answers the second copy of each acquire with `Cancelled`, and the request would be renumbered on every
 /// round trip.
 const RENUMBER_AFTER: Duration = Duration::from_millis(10);
-/// How long the table may have no room for any of this node's refused requests, before they fail.
+/// How long a request waits for room in the table, while none of this node's other requests finds any either.
 const PATIENCE: Duration = Duration::from_secs(5);
-
-/// A time in which none of the refused requests has found room in the table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct FullTable {
-    since: Instant,
-    last_refusal: Instant,
-}
 
 impl Acquires {
     /// Removes a request whose local lease has begun.
@@ -36,9 +29,9 @@ impl Acquires {
     ) {
         if let Some(submission) = self.take_submission(now, request, link)
             && let Some(acquire) = self.remove(now, submission.id, Exit::Granted, link)
-            && acquire.is_refused
+            && acquire.refused_at.is_some()
         {
-            self.full_table = None;
+            self.found_room_at = now;
         }
     }
 
@@ -58,10 +51,10 @@ impl Acquires {
         let mut was_refused = false;
         self.update(id, |acquire| {
             acquire.stage = Stage::Queued(request);
-            was_refused = core::mem::take(&mut acquire.is_refused);
+            was_refused = acquire.refused_at.take().is_some();
         });
         if was_refused {
-            self.full_table = None;
+            self.found_room_at = now;
         }
 
         let Some(acquire) = self.requests.get(&id) else {
@@ -147,27 +140,27 @@ impl Acquires {
         let Some(Submission { id, .. }) = self.give_up_number(now, request, link) else {
             return;
         };
+
+        // If all retries came together, the same node could get each room that becomes free.
+        let pause = RESEND_AFTER / 2 + RESEND_AFTER * (request.0.wrapping_mul(13) % 32) as u32 / 32;
         self.update(id, |acquire| {
-            acquire.is_refused = true;
-            acquire.paused_until = Some(now + RESEND_AFTER);
+            acquire.refused_at.get_or_insert(now);
+            acquire.paused_until = Some(now + pause);
         });
         self.admit(now, &[id], link);
 
-        // The refused requests retry all the time, so a long pause means that none was left.
-        let since = match self.full_table {
-            Some(full) if now - full.last_refusal < PATIENCE / 2 => full.since,
-            _ => now,
+        // The requests that have no place in the window give up along with those that have.
+        let has_waited = |id: &LockId| {
+            let refused_at = self.requests.get(id).and_then(|acquire| acquire.refused_at);
+            refused_at.is_some_and(|at| now - at.max(self.found_room_at) >= PATIENCE)
         };
-        self.full_table = Some(FullTable {
-            since,
-            last_refusal: now,
-        });
-
-        if now - since >= PATIENCE {
-            let waiting: Vec<_> = self.ready.iter(|lane| lane == Lane::Retries).collect();
-            for id in waiting {
-                self.fail(now, id, LockError::TableFull, link, out);
-            }
+        let oldest = self
+            .ready
+            .iter(|lane| lane == Lane::Retries)
+            .take_while(has_waited);
+        let failed: BTreeSet<_> = oldest.chain(Some(id).filter(has_waited)).collect();
+        for id in failed {
+            self.fail(now, id, LockError::TableFull, link, out);
         }
     }
 

@@ -324,6 +324,12 @@ fn requests_wait_for_room_in_the_table_until_none_has_found_any_for_five_seconds
         node.deny(millis, ids[0], Denial::TableFull);
     }
     assert_eq!(node.out.events, [failed(attempt), failed(ids[0])]);
+
+    // A new request gets its own five seconds.
+    let new = node.request(of_key(9));
+    node.send(9001);
+    node.deny(9001, new, Denial::TableFull);
+    assert_eq!(node.out.events.len(), 2);
 }
 
 fn until(millis: u64) -> Option<Deadline> {
@@ -347,6 +353,25 @@ fn request_that_has_waited_too_long_for_room_is_not_sent() {
     let error = LockError::Timeout;
     assert_eq!(node.out.events, [LockEvent::Failed { id: late, error }]);
     assert_eq!(node.acquires.cancels(), 0);
+}
+
+#[test]
+fn short_wait_is_prolonged_only_for_a_lock_that_may_be_free() {
+    let mut node = Fixture::new();
+    let waiter = node.request(exclusive());
+    node.send(0);
+    node.queue(waiter);
+
+    let short = Some(Deadline {
+        answer: at(5000),
+        queue: at(10),
+    });
+    let id = node.request_until(exclusive(), short);
+    node.request_until(of_key(1), short);
+    node.send(0);
+    node.acquires.expire(at(10), &mut node.link, &mut node.out);
+    let error = LockError::Timeout;
+    assert_eq!(node.out.events, [LockEvent::Failed { id, error }]);
 }
 
 #[test]

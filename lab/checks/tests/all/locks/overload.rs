@@ -123,6 +123,18 @@ fn busy_lock_is_granted_although_most_requests_give_up() {
     }
 }
 
+#[test]
+fn sole_waiter_gets_a_lock_that_becomes_free_just_in_time() {
+    let path = Path::new(150, false);
+    path.run(3, settings(), async |replicas| {
+        let guard = replicas[0].lock("a").await.unwrap();
+        let waiter = spawn(replicas[1].lock("a").wait(path.round_trip * 7).acquire());
+        path.sleep(6).await;
+        drop(guard);
+        drop(waiter.await.unwrap());
+    });
+}
+
 /// Starts tasks that keep taking and dropping free locks. Returns the number of their grants so far.
 fn start_hogs(node: &Cluster, count: usize) -> Rc<Cell<usize>> {
     let grants = Rc::new(Cell::new(0));
@@ -180,6 +192,41 @@ fn flood_keeps_the_log_busy_and_delays_no_bystander() {
     }
 }
 
+#[test]
+fn releases_keep_up_with_a_flood_in_several_lanes() {
+    let path = Path::new(100, true);
+    path.run(3, settings().max_locks(4000_u32), async |replicas| {
+        let pass_through = |number: usize| {
+            let lock = replicas[1].lock(number.to_string()).priority(number as u8 % 3);
+            spawn(async move { drop(lock.await.unwrap()) })
+        };
+        let burst = spawn(join(Vec::from_iter((0..4 * CROWD).map(pass_through)).into_iter()));
+        while !burst.is_done() {
+            drop(replicas[2].lock("bystander").try_acquire().await.unwrap());
+            path.sleep(2).await;
+        }
+    });
+}
+
+#[test]
+fn watches_and_a_flood_leave_room_for_a_read() {
+    let path = Path::new(150, false);
+    path.run(3, settings(), async |replicas| {
+        let node = &replicas[1];
+        let mut watches = Vec::new();
+        for number in 0..1000 {
+            watches.push(node.watch_lock(number.to_string()).await.unwrap());
+        }
+        start_hogs(node, CROWD);
+
+        for _ in 0..5 {
+            path.sleep(7).await;
+            let (info, round_trips) = path.time(node.lock_info("a")).await;
+            assert!(info.is_ok() && round_trips <= 4, "{round_trips}");
+        }
+    });
+}
+
 /// A single replica answers its own calls at once.
 #[test]
 fn crowd_of_attempts_succeeds_wherever_it_starts() {
@@ -211,6 +258,24 @@ fn requests_that_arrive_one_by_one_wait_for_room_in_the_table() {
         let (_, round_trips) = path.time(join(tasks.into_iter())).await;
         assert!(round_trips < 11_000, "{round_trips}");
     });
+}
+
+#[test]
+fn each_replica_finds_room_in_a_full_table() {
+    for path in [Path::new(1, false), Path::new(1, true), Path::new(50, true)] {
+        path.run(3, settings().max_locks(10_u32), async |replicas| {
+            let pass_through = |number: usize| {
+                let lock = replicas[number % 3].lock(number.to_string());
+                spawn(async move {
+                    let guard = lock.await;
+                    Env::current().sleep(Duration::from_millis(100)).await;
+                    guard.is_ok()
+                })
+            };
+            let results = join((0..1500).map(pass_through)).await;
+            assert!(results.iter().all(|&is_granted| is_granted), "{path:?}");
+        });
+    }
 }
 
 #[test]
