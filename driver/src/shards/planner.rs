@@ -263,6 +263,8 @@ impl<'a> Planner<'a> {
         let until = pause.map_or(self.idle_list_at(), |pause| cluster.instant() + pause);
         let until = self.next_retry.map_or(until, |retry| retry.min(until));
 
+        let failing = self.running.retries.count_failing();
+
         loop {
             let step = until.saturating_since(cluster.instant()).min(CHECK_INTERVAL);
             let names_changed = async {
@@ -283,7 +285,10 @@ impl<'a> Planner<'a> {
             // lease, so poll for those.
             let is_lost = |replica: &ReplicaInfo| replica.is_lost(cluster);
             let has_trouble = self.running.has_requests() || self.replicas.iter().any(is_lost);
-            if until <= cluster.instant() || (pause.is_none() && has_trouble) {
+
+            // A shard that has recovered here counts towards this replica's load again.
+            let has_recovery = self.running.retries.count_failing() < failing;
+            if until <= cluster.instant() || has_recovery || (pause.is_none() && has_trouble) {
                 return Ok(());
             }
         }
