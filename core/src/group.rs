@@ -397,7 +397,10 @@ impl Participant {
         for sent in replies {
             match (&sent.message, &mut self.current.phase) {
                 (Message::BootstrapVote { .. }, Phase::Searching(search)) => {
-                    search.on_vote_sent(cx.now, sent.to)
+                    search.on_vote_sent(cx.now, sent.to);
+
+                    // Otherwise it would stand as soon as the vote expires, and split the votes again.
+                    self.restart_election_timer(cx);
                 }
                 (Message::Vote { granted: true, .. }, _) => self.restart_election_timer(cx),
                 (reply, _) => self

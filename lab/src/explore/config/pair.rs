@@ -2,8 +2,8 @@
 //! log.
 
 use super::ScriptStep::{
-    Crash, CreateGroup, Empty, Fill, Heartbeat, Learn, Lock, Open, Release, Settle, StartBootstrap, Tick,
-    Write,
+    Between, Crash, CreateGroup, Empty, Fill, Heartbeat, Learn, Lock, Open, Release, Settle, StartBootstrap,
+    Tick, Write,
 };
 use super::locks::{LOCKS, two_of_three, working};
 use super::standby::{second_seat, two_seats};
@@ -101,7 +101,7 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "pair-echo-growth",
-        about: "four seats become five, and the quorum stays at three, during an election",
+        about: "four seats have become five, which two of them don't know, and one follower commits by echoes",
         spares: 5,
         script: three_seats![
             Learn(0, 3),
@@ -113,12 +113,17 @@ pub(super) const ALL: &[Config] = &[
             Learn(0, 4),
             Settle,
             Heartbeat(0),
-            Settle
+            Settle,
+            Fill(0, 4),
+            Between(0, 1),
+            Heartbeat(0),
+            Between(0, 2),
+            Heartbeat(0),
+            Between(0, 1),
+            Lock(1, 0)
         ],
-        changes: 1,
-        fills: Some(1),
-        owners: &[1],
-        steps: 8,
+        locks: 0,
+        steps: 10,
         ..CHANGES
     },
     Config {
