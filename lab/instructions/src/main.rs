@@ -108,7 +108,7 @@ impl Network {
 
     /// Gives each node one pass.
     fn advance(&mut self, step: Duration) -> Result<()> {
-        self.now = self.now + step;
+        self.now += step;
         for node in 0..NODES {
             self.run_clients(node)?;
             if self.nodes[node].poll_timeout().is_some_and(|at| at <= self.now) {
