@@ -319,7 +319,8 @@ fn requests_wait_for_room_in_the_table_until_none_has_found_any_for_five_seconds
         assert!(node.send(millis).contains(&ids[0]));
         assert_eq!(node.out.events.len(), 1);
         if millis == 4000 {
-            node.grant(ids[1]);
+            let request = node.number(ids[1]);
+            node.acquires.on_granted(at(millis), request, &mut node.link);
         }
         node.deny(millis, ids[0], Denial::TableFull);
     }
