@@ -131,7 +131,8 @@ mod tests {
 
     quickcheck::quickcheck! {
         fn behaves_like_a_tree(steps: Vec<(bool, u16, u8)>) -> bool {
-            let (mut map, mut tree) = (ChurnMap::default(), BTreeMap::new());
+            let mut map = ChurnMap::default();
+            let mut tree = BTreeMap::new();
             steps.into_iter().all(|(adds, start, count)| {
                 let start = start % 1000;
                 for key in (start..).step_by(3).take(count.into()) {

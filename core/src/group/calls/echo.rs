@@ -43,7 +43,10 @@ pub(in crate::group) fn recipients(view: &View<'_>, clients: &[RaftId]) -> Vec<R
 /// turns, in the order of their ids.
 fn is_needed_by(view: &View<'_>, reader: RaftId) -> bool {
     let me = view.raft.id();
-    let (Some(leader), Some(seats)) = (view.raft.leader(), view.raft.seats()) else {
+    let Some(leader) = view.raft.leader() else {
+        return false;
+    };
+    let Some(seats) = view.raft.seats() else {
         return false;
     };
 

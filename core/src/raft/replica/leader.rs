@@ -136,7 +136,10 @@ impl Replica {
     /// Returns the followers that commit an entry as soon as it arrives, because each is a quorum with this leader. It
     /// must have been sent to them, and they must be answering.
     pub(crate) fn paired_followers(&self, index: Index) -> [Option<RaftId>; 2] {
-        let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
+        let Some(state) = &self.state else {
+            return [None; 2];
+        };
+        let RaftRole::Leader(leadership) = &state.role else {
             return [None; 2];
         };
         if self.quorum() > 2 || state.seats_index >= index {

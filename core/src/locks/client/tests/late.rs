@@ -312,7 +312,8 @@ fn refused_acquire_is_cancelled_when_sent_twice() {
         if copies == 2 {
             assert_eq!(timeout(&mut client, 200).calls.len(), 1);
         }
-        let (request, reason) = (RequestNumber(1), Denial::TooManyWaiters(1));
+        let request = RequestNumber(1);
+        let reason = Denial::TooManyWaiters(1);
         assert_eq!(
             handle_reply(&mut client, 210, &LockReply::Denied { request, reason }).len(),
             1

@@ -120,7 +120,8 @@ fn exempt_watch_gets_room_among_five_times_too_many_others() {
     for (is_exempt, is_kept) in [(false, false), (true, true)] {
         leader.replies.clear();
         for now in [1, 2] {
-            let (request, key) = (RequestNumber(1), Key::new("shards:a").unwrap());
+            let request = RequestNumber(1);
+            let key = Key::new("shards:a").unwrap();
             leader.call(
                 now,
                 8,

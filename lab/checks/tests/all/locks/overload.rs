@@ -405,6 +405,7 @@ fn first_request_for_a_shard_costs_the_same_with_many_shards() {
             bytes_sent(replicas, requests).await / 20
         })
     };
-    let (few, many) = (cost(128), cost(3000));
+    let few = cost(128);
+    let many = cost(3000);
     assert!(many < 2 * few && many < 1500, "{few} {many}");
 }
