@@ -112,6 +112,8 @@ drop_reasons! {
     TombstoneEvicted,
     /// An outgoing datagram that the operating system refused to send.
     SendRefusal,
+    /// A lock call for which the coordinator had no room, and which its sender repeats.
+    LogFull,
 }
 
 macro_rules! stats {

@@ -15,7 +15,7 @@ use super::leader::{self, Conditions, Leader};
 use super::leaving::{self, Leaving};
 use super::view::View;
 use super::{Participant, Phase};
-use crate::base::{Duration, Instant};
+use crate::base::Instant;
 use crate::config::{Config, LockMode};
 use crate::context::Context;
 use crate::event::{AbandonReason, ClusterEvent};
@@ -23,9 +23,6 @@ use crate::locks::Actions;
 use crate::log::debug;
 use crate::raft::{BootstrapError, Replica, SeatChange};
 use alloc::vec::Vec;
-
-/// How often a busy node runs all of its duties. Those without a timer of their own would otherwise wait for a heartbeat.
-const DUTIES_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Borrows a participant's [`View`]. Unlike a method, this leaves the other fields free to be mutated.
 macro_rules! view {
@@ -127,11 +124,7 @@ impl Participant {
     /// Returns whether an open group has nothing due but its calls and entries, as in most passes of a busy node.
     fn has_only_traffic(&self, now: Instant) -> bool {
         let is_steady = self.current.replica.is_open && self.leaving.is_none() && !self.wakeup.wait_began;
-        let duties_at = self
-            .wakeup
-            .duties_at
-            .min(self.wakeup.handled_at + DUTIES_INTERVAL);
-        is_steady && !self.wakeup.is_due && now < duties_at
+        is_steady && !self.wakeup.is_due && now < self.wakeup.duties_at
     }
 
     /// Runs the bootstrap while this node has no group.

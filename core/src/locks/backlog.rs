@@ -19,8 +19,10 @@ const MAX_CHANGES: usize = 4096;
 pub(crate) enum Admission {
     /// It has to be handled now.
     Now,
-    /// It was kept or dropped, and its client has to hear that the leader is busy.
-    Busy,
+    /// It waits, and its client has to hear that the leader is busy.
+    Kept,
+    /// The same, but its client has too many waiting, and has to repeat it.
+    Dropped,
     /// It was dropped by a leader that must not answer.
     Ignored,
 }
@@ -61,12 +63,15 @@ impl Backlog {
 
         let share = MAX_CHANGES / (self.clients.len() + 1);
         let waiting = self.clients.entry(client).or_default();
-        if waiting.calls.is_empty() || (waiting.changes < share && self.changes < MAX_CHANGES) {
-            waiting.calls.push_back(envelope.clone());
-            waiting.changes += changes;
-            self.changes += changes;
+        let has_room = waiting.calls.is_empty() || (waiting.changes < share && self.changes < MAX_CHANGES);
+        if !has_room {
+            return Admission::Dropped;
         }
-        Admission::Busy
+
+        waiting.calls.push_back(envelope.clone());
+        waiting.changes += changes;
+        self.changes += changes;
+        Admission::Kept
     }
 
     /// Returns whether [`pop`](Self::pop) has a call.

@@ -32,6 +32,8 @@ pub(super) enum Route {
     ViaQuorum,
     /// It took about half that time, because it needed no quorum or came from a follower's log.
     Short,
+    /// Its time says nothing about that of a quorum.
+    Unknown,
 }
 
 /// Estimates how long one leader takes for an answer that needs a quorum.
@@ -97,14 +99,17 @@ impl ResendClock {
             return;
         }
 
+        let took = match route {
+            Route::ViaQuorum => now - sent.at,
+            Route::Short => (now - sent.at) * 2,
+            Route::Unknown => return,
+        };
+
         // A burst gives one sample. Many equal ones would hide the path's variation.
         if self.answered < Some(sent.at) {
             self.answered = Some(sent.at);
             self.doublings = 0;
-            self.rtt.sample(match route {
-                Route::ViaQuorum => now - sent.at,
-                Route::Short => (now - sent.at) * 2,
-            });
+            self.rtt.sample(took);
         }
     }
 

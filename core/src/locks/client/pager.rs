@@ -146,6 +146,10 @@ impl Pager {
         self.end(now, request)
     }
 
+    pub(super) fn has_last_page(&self) -> bool {
+        self.fetch.as_ref().is_some_and(|fetch| fetch.count.is_some())
+    }
+
     /// Stops waiting for the missing pages of a list. Returns the pages before the first gap.
     pub(super) fn give_up(&mut self, now: Instant, request: RequestNumber) -> Option<Page> {
         if self.fetch.as_ref()?.request == request {

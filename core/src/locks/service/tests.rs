@@ -215,7 +215,7 @@ fn renewals_and_keepalives_work_when_log_is_full() {
         },
     ] {
         let envelope = envelope(&full, 2, LockMessage::Call(held));
-        assert_eq!(Backlog::default().admit(NOW, &full, &envelope), Admission::Busy);
+        assert_eq!(Backlog::default().admit(NOW, &full, &envelope), Admission::Kept);
     }
 }
 
@@ -362,10 +362,12 @@ fn clients_take_turns_at_a_full_log() {
     };
     for request in 1..=1024 {
         for hog in 2..22 {
-            assert_eq!(offer(hog, acquire(request, "a")), Admission::Busy);
+            let admission = offer(hog, acquire(request, "a"));
+            assert!(request > 100 || admission == Admission::Kept);
+            assert!(request < 1000 || admission == Admission::Dropped);
         }
     }
-    assert_eq!(offer(99, acquire(1, "b")), Admission::Busy);
+    assert_eq!(offer(99, acquire(1, "b")), Admission::Kept);
     let renew = LockCall::Renew {
         sent_at: SentAt(1),
         tokens: vec![Token(1)],

@@ -156,7 +156,10 @@ impl Premises {
                 Content::Raft(envelope) if envelope.from == me => history.check_sent(now, envelope)?,
                 Content::Lock(envelope) if envelope.from == me => match &envelope.message {
                     LockMessage::Call(_) => {}
-                    LockMessage::Reply(reply) => lessor.on_reply(reply),
+                    LockMessage::Reply(reply) if lessor.has_led() || now.leads().is_some() => {
+                        lessor.on_reply(reply)
+                    }
+                    LockMessage::Reply(reply) => holder.on_sponsored(now, envelope.group, reply),
                 },
                 _ => {}
             },

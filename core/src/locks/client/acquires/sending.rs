@@ -49,7 +49,7 @@ impl Acquires {
             let lowest_open = lowest_open.min(request);
             out.calls.push(LockCall::Cancel { request, lowest_open });
         }
-        self.send_withdrawals(now, out);
+        self.send_withdrawals(now, link, out);
 
         // Keepalives go first, because a burst of acquires can fill the outbox.
         let repeats = self.unanswered.take_due(now, link);
@@ -118,7 +118,7 @@ impl Acquires {
     }
 
     /// Takes the waiters that are about to time out from the leader's queue. They still accept a grant.
-    fn send_withdrawals(&mut self, now: Instant, out: &mut Actions) {
+    fn send_withdrawals(&mut self, now: Instant, link: &Link, out: &mut Actions) {
         while let Some(id) = self.withdrawals.pop_due(now) {
             if let Some(acquire) = self.requests.get(&id)
                 && let Stage::Queued(request) = acquire.stage
@@ -126,6 +126,9 @@ impl Acquires {
                 self.lines.set_queued(id, &acquire.spec, false);
                 self.keepalives.clear(request);
                 out.calls.push(LockCall::Withdraw { request });
+
+                // There is no reply, and a waiter whose withdrawal is lost would be first in the queue.
+                self.withdrawals.set(id, now + link.clock.answer_time() / 2);
             }
         }
     }

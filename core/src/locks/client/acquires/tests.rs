@@ -386,7 +386,7 @@ fn waiter_withdraws_shortly_before_its_deadline() {
     node.send(600);
     let request = node.number(id);
     assert_eq!(node.out.calls, [LockCall::Withdraw { request }]);
-    assert_eq!(node.acquires.next_timeout(&node.link), Some(at(900)));
+    assert_eq!(node.acquires.next_timeout(&node.link), Some(at(700)));
 }
 
 #[test]

@@ -68,12 +68,23 @@ fn list_ends_before_a_lost_page() {
     let mut client = client();
     let (id, pages) = list(&mut client, 0);
     client.on_direct_reply(at(1), raft_id(1), &page(id, 100, 0, 5));
-    for index in [0, 1, 3, 4] {
+    for index in [0, 1, 3] {
         handle_reply(&mut client, 1, &page(id, 100, index, 5));
     }
     assert_eq!(timeout(&mut client, 25), Actions::default());
     assert_eq!(timeout(&mut client, 26).events, listed(id, 101));
     assert_eq!(list(&mut client, 26).1, pages / 2);
+}
+
+#[test]
+fn gap_before_the_last_page_costs_only_a_round_trip() {
+    let mut client = client();
+    let (id, _) = list(&mut client, 0);
+    client.on_direct_reply(at(1), raft_id(1), &page(id, 100, 0, 3));
+    for index in [0, 2] {
+        handle_reply(&mut client, 1, &page(id, 100, index, 3));
+    }
+    assert_eq!(timeout(&mut client, 5).events, listed(id, 100));
 }
 
 #[test]

@@ -447,6 +447,18 @@ impl Holder {
         }
     }
 
+    /// Handles a reply that a process sends although it has never led. Its leases have to come from the log too.
+    pub(super) fn on_sponsored(&mut self, now: &Now<'_>, group: GroupId, reply: &LockReply) {
+        for promise in Promise::all_of(reply) {
+            self.from_log.push(FromLog {
+                token: promise.token,
+                until: promise.sent_at + minus_drift(now.config, promise.lease),
+                group: Some(group),
+                commit: now.replica.commit(),
+            });
+        }
+    }
+
     pub(super) fn on_command(&mut self, command: &Command) {
         if let Command::Unlock { id, .. } | Command::FinishRun { id, .. } = command {
             self.held.remove(id);

@@ -118,8 +118,33 @@ fn busy_lock_is_granted_although_most_requests_give_up() {
                 let results = join(requests.into_iter()).await;
                 results[500..].iter().filter(|&&is_granted| is_granted).count()
             });
-            assert!(grants >= 50, "{grants} in 100 round trips, {path:?}, {give_up:?}");
+            assert!(grants >= 60, "{grants} in 100 round trips, {path:?}, {give_up:?}");
         }
+    }
+}
+
+/// A handover takes up to two round trips here, so the queue is five times as long as any request waits.
+#[test]
+fn busy_lock_is_granted_with_one_waiter_on_each_replica() {
+    for path in Path::all() {
+        let grants = path.run(20, settings(), async |replicas| {
+            let grants = Rc::new(Cell::new(0));
+            for replica in 0..20 {
+                let node = replicas[replica].clone();
+                let grants = Rc::clone(&grants);
+                spawn(async move {
+                    path.sleep(replica as u32 % 8).await;
+                    loop {
+                        let is_granted =
+                            request_hot(node.clone(), 0, GiveUp::Timeout, path.round_trip * 8).await;
+                        grants.set(grants.get() + usize::from(is_granted));
+                    }
+                });
+            }
+            path.sleep(200).await;
+            grants.get()
+        });
+        assert!(grants >= 60, "{grants} in 200 round trips, {path:?}");
     }
 }
 

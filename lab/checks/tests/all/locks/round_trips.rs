@@ -106,12 +106,13 @@ fn each_call_takes_its_documented_round_trips() {
     let paired = [1.0, 1.0, 2.0, 1.0, 1.0];
     let echoed = [1.5, 1.5, 2.0, 1.5, 1.5];
     let other = [2.0; 5];
-    let cases: [(u8, &[[f64; 5]]); 6] = [
+    let cases: [(u8, &[[f64; 5]]); 7] = [
         (5, &[[0.0; 5]]),
         (5, &[leader, paired]),
         (5, &[leader, paired, paired]),
         (5, &[leader, paired, paired, other]),
         (5, &[leader, echoed, echoed, echoed, echoed]),
+        (5, &[leader, echoed, echoed, echoed, echoed, other]),
         (3, &[leader, paired, paired, other, other]),
     ];
     for delay in [DELAY, ms(25), ms(75)] {
