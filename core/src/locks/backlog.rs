@@ -10,9 +10,9 @@ use crate::raft::Envelope;
 use alloc::collections::{BTreeMap, VecDeque};
 use core::ops::Bound;
 
-/// Maximum number of changes that wait, which the log can take within four round trips. Beyond that, each client can
-/// still have one call waiting.
-const MAX_CHANGES: usize = 4096;
+/// Maximum number of changes that wait. It suffices for the windows of seven busy clients, because a dropped call costs
+/// far more time than one that waits. Beyond it, each client can still have one call waiting.
+const MAX_CHANGES: usize = 16_384;
 
 /// What happens to a call that has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

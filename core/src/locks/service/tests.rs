@@ -360,7 +360,7 @@ fn clients_take_turns_at_a_full_log() {
         let envelope = envelope(&leader, from, LockMessage::Call(call));
         backlog.admit(NOW, &leader, &envelope)
     };
-    for request in 1..=1024 {
+    for request in 1..=4096 {
         for hog in 2..22 {
             let admission = offer(hog, acquire(request, "a"));
             assert!(request > 100 || admission == Admission::Kept);
@@ -380,5 +380,5 @@ fn clients_take_turns_at_a_full_log() {
         .map(|call| call.from)
         .collect();
     assert_eq!(order[20], raft_id(99));
-    assert!((3500..=4097).contains(&order.len()), "{}", order.len());
+    assert!((15_000..=16_385).contains(&order.len()), "{}", order.len());
 }

@@ -4,6 +4,7 @@ use super::round_trips::many_locks::hold;
 use crate::fixtures::replicas::{Replicas, settings};
 use crate::secs;
 use bytes::Bytes;
+use quorate_core::internal::DropReason;
 use quorate_sim::quorate::locks::LockFilter;
 use quorate_sim::{Cluster, Config, Duration, Env, Idle, Link, Sim, Task};
 use std::cell::Cell;
@@ -249,6 +250,18 @@ fn watches_and_a_flood_leave_room_for_a_read() {
             let (info, round_trips) = path.time(node.lock_info("a")).await;
             assert!(info.is_ok() && round_trips <= 4, "{round_trips}");
         }
+    });
+}
+
+#[test]
+fn coordinator_drops_no_call_of_three_busy_replicas() {
+    let path = Path::new(1, false);
+    path.run(3, settings(), async |replicas| {
+        for replica in 0..3 {
+            start_hogs(&replicas[replica], CROWD);
+        }
+        path.sleep(50).await;
+        assert_eq!(replicas.stats(0).await.dropped(DropReason::LogFull), 0);
     });
 }
 
