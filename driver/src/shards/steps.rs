@@ -242,8 +242,11 @@ impl Memory {
         // A death is over once every shard has a live owner again.
         self.has_death &= unowned > 0;
 
+        // A shard that this replica has given up is about to be free, even if the plan leaves it here.
+        let stays =
+            |index: usize, target| all_shards[index].owner == target && (target != me || facts.kept[index]);
         let targets = planned.iter().zip(&plan);
-        let moving = targets.filter(|&(&index, &id)| all_shards[index].owner != id);
+        let moving = targets.filter(|&(&index, &target)| !stays(index, target));
         let moving: Vec<_> = moving.map(|(&index, _)| index).collect();
         // A replica with other names can give up a shard at any time.
         let differing = facts

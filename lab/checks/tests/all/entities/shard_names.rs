@@ -74,6 +74,24 @@ fn shards_even_out_after_a_rollout_while_the_replicas_never_have_the_same_names(
 }
 
 #[test]
+fn shard_runs_again_when_its_name_returns_while_its_work_finishes() {
+    with_replicas(1, async |replicas| {
+        let env = &replicas.env;
+        let shards = replicas[0].named_shards("tenants", ["a", "b"]);
+        env.spawn(shards.clone().finish_within(ms(100)).run(|_, _| pending()));
+        env.sleep(secs(1)).await;
+
+        for absence in [1, 20, 50, 99] {
+            shards.set_names(["b"]).unwrap();
+            env.sleep(ms(absence)).await;
+            shards.set_names(["a", "b"]).unwrap();
+            env.sleep(secs(1)).await;
+            assert_eq!(replicas.stats(0).await.shards_running, 2, "after {absence} ms");
+        }
+    });
+}
+
+#[test]
 fn shards_share_no_locks_with_the_application_or_with_other_sets() {
     with_replicas(1, async |replicas| {
         let cluster = &replicas[0];
