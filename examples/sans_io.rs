@@ -96,7 +96,7 @@ impl Driver {
     /// Reads the clock that leases are measured on.
     ///
     /// On Linux and macOS, std's clock stops while the machine is suspended, so a holder could outlive its
-    /// lease. In production, use a clock that keeps running, such as `CLOCK_BOOTTIME`.
+    /// lease. The documentation of `quorate_core` says which clock to use in production.
     fn now(&self) -> Instant {
         Instant::ZERO + self.origin.elapsed()
     }

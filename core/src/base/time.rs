@@ -6,8 +6,8 @@ pub use core::time::Duration;
 
 /// A point on a monotonic clock: nanoseconds since an origin that the adapter chooses once per process.
 ///
-/// Arithmetic saturates. The clock must keep running while the machine is suspended (`CLOCK_BOOTTIME` on
-/// Linux), or a holder could keep relying on an expired lease.
+/// Arithmetic saturates. The clock must keep running while the machine is suspended, or a holder could keep
+/// relying on an expired lease. See [what a driver must provide](crate#what-a-driver-must-provide).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);
 
