@@ -86,8 +86,9 @@ pub(super) fn plan(
         .iter()
         .filter(|seat| !seat.is_leaving && !seat.is_gone)
         .count();
-    let target = limit.target(staying + learners.spare);
     let useful = seats.iter().filter(|seat| seat.is_useful()).count();
+    // A silent seat keeps the group from shrinking, but is no reason to grow: a learner may be its successor.
+    let target = limit.target(staying.max(useful + learners.spare));
 
     // A leaving leader keeps its seat until its successor empties it.
     let leader_leaves = seats.iter().any(|seat| seat.is_leader && seat.is_leaving);
@@ -178,6 +179,8 @@ mod tests {
             ("usu", 0, None),
             ("usu", 1, fill()),
             ("usuu", 0, empty(1)),
+            ("usuu", 1, empty(1)),
+            ("usuu", 2, fill()),
             ("ugu", 0, empty(1)),
             ("ulu", 0, empty(1)),
             ("ulu", 1, fill()),
