@@ -288,6 +288,11 @@ fn grant_is_ignored_when_revocation_arrives_first() {
             last(a) > before || last(b) > before
         })?;
 
+        // A copy of the request would be answered at once, and the late grant would then match no request.
+        let frame = FrameType::named("acquire").unwrap();
+        let (from, to) = (to, from);
+        cluster.inject(FaultKind::DropFrames { from, to, frame }, ms(300));
+
         let normal_link = cluster.link();
         let delay = ms(150);
         cluster.set_link(normal_link.delay(delay, delay));
