@@ -26,7 +26,7 @@ pub use key::{KeyError, KeyId, KeyRing, KeyText, SecretKey};
 pub use locks::{LockMode, Locks};
 pub use seed::{DEFAULT_PORT, Seed, SeedError};
 pub use tuning::{BOOTSTRAP_DELAY, Tuning};
-pub use validate::{ConfigError, ConfigFault};
+pub use validate::{ConfigError, ConfigFault, check_metadata};
 pub use witness::WitnessUrl;
 pub(crate) use {locks::Choice, seed::parse_ip, validate::VARIABLE_NAME};
 
@@ -232,8 +232,13 @@ config! {
     /// from a healthy voter. That keeps a flapping zone from causing constant changes.
     zone: String = String::new(),
     /// Application data that every member receives, at most 512 bytes. Empty by default. It is a single value,
-    /// so setting it again replaces it.
+    /// so setting it again replaces it. `Cluster::set_metadata` changes it while the node runs.
     metadata: Vec<u8> = Vec::new(),
+    /// Whether this node may cast and broadcast. Default `true`.
+    ///
+    /// If `false`, those calls fail, and requests still work. In return, the crash of this process causes no
+    /// [`MessagesLost`](crate::ClusterEvent::MessagesLost) on the other members, so they keep their caches.
+    may_cast: bool = true,
     /// Whether this node may become a voter. Default [`Role::Eligible`].
     role: Role = Role::Eligible,
     /// Whether the node runs on a dedicated thread, so that a busy application cannot delay its heartbeats

@@ -40,6 +40,7 @@ use crate::stats::DropReason;
 use crate::status::Member;
 use crate::wire::{Reader, kind};
 use alloc::collections::{BTreeSet, VecDeque};
+use bytes::Bytes;
 use core::net::SocketAddr;
 use details::MissingDetails;
 use detector::Detector;
@@ -286,6 +287,11 @@ impl Membership {
     }
 
     fn send_gossip(&mut self, cx: &mut Context<'_>) {
+        let has_new_details = self.table.own_details_mut().publish();
+        if has_new_details {
+            self.spread(cx, self.table.me());
+        }
+
         let count = self.peers.ids().len().min(GOSSIP_FANOUT);
         if count == 0 {
             return;
@@ -296,6 +302,31 @@ impl Membership {
         self.sample_peers(cx, count);
         let sample = &self.peers.ids()[..count];
         self.gossip.send_round(lend!(self, cx), sample);
+    }
+
+    /// Starts the next gossip round as early as possible, because applications route by a member's details.
+    fn expedite_gossip(&mut self, cx: &mut Context<'_>) {
+        self.gossip.expedite(lend!(self, cx));
+    }
+
+    /// Replaces this node's metadata.
+    pub(crate) fn set_metadata(&mut self, cx: &mut Context<'_>, metadata: Bytes) {
+        if !self.has_left() && *self.metadata() != metadata {
+            self.table.own_details_mut().latest.metadata = metadata;
+            self.expedite_gossip(cx);
+        }
+    }
+
+    pub(crate) const fn metadata(&self) -> &Bytes {
+        &self.table.own_details().latest.metadata
+    }
+
+    /// Tells the other members that this node is about to [`leave`](Self::leave).
+    pub(crate) fn announce_leaving(&mut self, cx: &mut Context<'_>) {
+        if !self.has_left() && !self.table.own_details().latest.is_leaving {
+            self.table.own_details_mut().latest.is_leaving = true;
+            self.expedite_gossip(cx);
+        }
     }
 
     /// Moves a random sample of peers to the front of the peer list.
@@ -351,9 +382,9 @@ impl Membership {
         self.table.declare_quiet();
     }
 
-    /// Returns whether a process has left, and has said that nobody has missed a message from it.
-    pub(crate) fn has_left_quietly(&self, id: NodeId) -> bool {
-        self.table.tombstones().has_left_quietly(id)
+    /// Returns whether a process has departed, and has said that nobody can have missed a message from it.
+    pub(crate) fn was_quiet(&self, id: NodeId) -> bool {
+        self.table.tombstones().is_quiet(id)
     }
 
     /// Returns whether [`leave`](Self::leave) has been called.

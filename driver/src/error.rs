@@ -444,8 +444,8 @@ impl JobError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
-    /// The topic name is empty or too long, or the message exceeds `max_message_size` on this node or the
-    /// receiver.
+    /// The topic name is empty or too long, the message exceeds `max_message_size` on this node or the
+    /// receiver, or this node [may not cast](crate::Config#structfield.may_cast).
     #[error("{0}")]
     Invalid(String),
     /// No member has this id.

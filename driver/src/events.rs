@@ -23,7 +23,8 @@ use std::task::{Context, Poll};
 /// # Limits
 /// Buffers up to 1,024 unread events. Beyond that, the oldest are dropped, and [`ClusterEvent::Lagged`]
 /// reports how many. The initial joins do not count towards this limit, and are never dropped. Any
-/// [`ClusterEvent::MessagesLost`] among the dropped events are merged into one, which follows `Lagged`.
+/// [`ClusterEvent::MessagesLost`] among the dropped events are merged into one, which follows `Lagged`. A
+/// [`ClusterEvent::MemberUpdated`] replaces an unread one about the same member.
 #[derive(Debug)]
 pub struct Events {
     pub(crate) queue: Arc<EventQueue>,

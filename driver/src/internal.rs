@@ -38,7 +38,7 @@ impl Cluster {
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn ping_coordinator(&self, limit: Duration) -> Result<(), LockError> {
-        match self.within(limit, self.lock_info("quorate/ping")).await {
+        match self.timeout(limit, self.lock_info("quorate/ping")).await {
             Some(answer) => answer.map(drop),
             None => Err(LockError::Timeout),
         }
@@ -55,6 +55,7 @@ impl Events {
     }
 
     /// Returns the node's last 100 events, oldest first, including those from before this stream was created.
+    /// `MemberUpdated` is left out.
     ///
     /// Each event comes with its time on the [node's clock](crate::Cluster::now). This suits a status page
     /// that shows what happened before it was opened.

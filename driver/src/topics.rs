@@ -518,7 +518,7 @@ impl<Q, R> Topic<Q, R> {
         // The minimum keeps a zero timeout from turning this into a busy loop.
         let timeout = self.timeout.max(Duration::from_millis(1));
         loop {
-            let outcome = cluster.within(timeout, call.next()).await;
+            let outcome = cluster.timeout(timeout, call.next()).await;
             let id = match call.reader.operation() {
                 Some(OpKey::Message(id)) => Some(id),
                 _ => None,

@@ -161,6 +161,7 @@ pub(crate) fn command() -> String {
         return words.join(" ");
     };
 
+    // A seed gives another run without these flags.
     let flags = match option_env!("RUSTFLAGS") {
         Some(flags) if cfg!(tokio_unstable) => format!("RUSTFLAGS={} ", quote(flags)),
         _ => String::new(),

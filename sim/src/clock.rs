@@ -2,8 +2,8 @@
 
 use quorate_core::{Duration, Instant, WallTime};
 
-/// Wall clock at true time 0: 2026-01-01 UTC, in microseconds since 1970.
-const WALL_ORIGIN: u64 = 1_767_225_600_000_000;
+/// The default wall clock at true time 0: 2026-01-01 UTC.
+pub(crate) const WALL_ORIGIN: WallTime = WallTime::from_unix_micros(1_767_225_600_000_000);
 /// Rate of a correct clock, in billionths of true time.
 const TRUE_RATE: u64 = 1_000_000_000;
 
@@ -16,6 +16,8 @@ pub struct Clock {
     reading: Instant,
     /// The rate from `since` on, in billionths of true time.
     rate: u64,
+    /// What a correct wall clock shows at true time 0.
+    wall_origin: WallTime,
     /// Error of the wall clock, in microseconds.
     wall_error: i64,
     /// Drift of the wall clock in parts per million, and the true time at which it began.
@@ -25,18 +27,23 @@ pub struct Clock {
 
 impl Default for Clock {
     fn default() -> Self {
+        Self::new(WALL_ORIGIN)
+    }
+}
+
+impl Clock {
+    pub(crate) const fn new(wall_origin: WallTime) -> Self {
         Self {
             since: Instant::ZERO,
             reading: Instant::ZERO,
             rate: TRUE_RATE,
+            wall_origin,
             wall_error: 0,
             slew_ppm: 0,
             slewed_since: Instant::ZERO,
         }
     }
-}
 
-impl Clock {
     /// Returns the time on the clock at this true time.
     #[inline]
     pub fn read(&self, now: Instant) -> Instant {
@@ -85,7 +92,7 @@ impl Clock {
     /// Returns the time on the wall clock at this true time.
     #[inline]
     pub const fn wall(&self, now: Instant) -> WallTime {
-        let micros = WALL_ORIGIN + now.as_nanos() / 1_000;
+        let micros = self.wall_origin.as_unix_micros() + now.as_nanos() / 1_000;
         let slewed_millis = now.saturating_since(self.slewed_since).as_nanos() as u64 / 1_000_000;
         let slewed = slewed_millis.cast_signed() * self.slew_ppm as i64 / 1_000;
         WallTime::from_unix_micros(micros.saturating_add_signed(self.wall_error + slewed))

@@ -40,6 +40,7 @@ mod dns;
 mod fault;
 mod frame;
 pub mod html;
+mod job_runs;
 mod log;
 mod network;
 mod observe;

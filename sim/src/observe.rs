@@ -220,12 +220,22 @@ pub enum SimEvent<'a> {
         /// The command.
         command: &'a Command,
     },
+    /// A program called [`Env::note`](crate::Env::note).
+    Note {
+        /// The process, unless the task runs outside all processes.
+        node: Option<NodeIndex>,
+        /// The text.
+        text: &'a str,
+    },
     /// A process has handled an input, and all its outputs were processed.
     Settled {
         /// The process.
         node: NodeIndex,
     },
 }
+
+/// The [source](Violation::source) of a violation that a real thread or timer has caused.
+pub(crate) const THREADS: &str = "threads";
 
 /// A violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]

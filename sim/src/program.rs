@@ -19,7 +19,7 @@ mod tasks;
 pub(crate) use clock::HostClock;
 pub use env::{Env, Sleep, Start, Task};
 pub(crate) use env::{ProcessInfo, Request, StartRequest, TaskContext};
-pub(crate) use hub::{DRIVER, Hub, TOKIO, Turn, Wakeup};
+pub(crate) use hub::{DRIVER, Hub, Note, POKE, TOKIO, Turn, Wakeup};
 pub(crate) use io::{Egress, Lookup, SimIo};
 pub(crate) use panics::quietly;
 use quorate_driver::Cluster;

@@ -423,6 +423,7 @@ impl Observer for Recording {
                 self.record_description(node, description);
             }
             SimEvent::Command { node, command } => self.command(world, node, command),
+            SimEvent::Note { node, text } => self.record_event(node, Class::Note, text, ""),
             SimEvent::Settled { node } => {
                 self.record_view(world, node);
                 self.record_table(world, node);

@@ -16,6 +16,7 @@ mod tests;
 mod turns;
 mod witness;
 
+pub(crate) use builder::AdjustProcess;
 pub use builder::Builder;
 pub use external::block_on;
 pub(crate) use signals::STOP_TIMEOUT;
@@ -24,6 +25,7 @@ pub use witness::{RELEASED_WITNESS, WITNESS};
 use crate::app::{App, Recorder, Reports};
 use crate::dns::Dns;
 use crate::fault::Host;
+use crate::job_runs::JobRuns;
 use crate::log;
 use crate::network::{InFlight, Network, RandomStreams};
 use crate::observe::{Observer, SimEvent, Violation};
@@ -209,6 +211,9 @@ pub struct Sim<A: App = Recorder> {
     has_tokio: bool,
     /// Time from the stop signal until a platform kills a process. `None` without a platform.
     stop_timeout: Option<Duration>,
+    adjust_process: AdjustProcess,
+    /// Only [`simulate`](crate::simulate) counts the runs of jobs.
+    pub(crate) jobs: Option<JobRuns>,
     /// The values of [`Env::shared`](crate::Env::shared). This field must come last, because the `Drop` code
     /// of tasks may use them.
     _shared: Arc<SharedValues>,

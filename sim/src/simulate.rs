@@ -6,20 +6,29 @@ mod real_timers;
 mod runs;
 
 use crate::check::{self, Outcome};
+use crate::clock::WALL_ORIGIN;
+use crate::fault::Host;
 use crate::program::{self, Env, Program};
 use crate::schedule::{Draw, Invalid, MAX_HOSTS, MAX_ZONES, Schedule};
-use crate::sim::STOP_TIMEOUT;
+use crate::sim::{AdjustProcess, STOP_TIMEOUT};
 pub use failure::Failure;
 pub use parallel::ParallelTest;
 use quorate_core::{Config, Duration, LockMode};
 use quorate_driver::Cluster;
+use real_timers::RealTimers;
 use runs::Service;
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fmt, fs};
 
 /// The upper limit for `calm` and `stop_timeout`.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
+/// The number of jobs that a summary names.
+const SHOWN_JOBS: usize = 10;
+/// The valid values of `start_time`, in seconds since 1970: the years 2000 to 2199.
+const START_TIMES: Range<u64> = 946_684_800..7_258_118_400;
 
 /// Sets up a test that runs a service's replicas under faults, in virtual time, for many seeds.
 ///
@@ -75,6 +84,9 @@ pub fn simulate(config: Config) -> Simulation {
         stop_timeout: STOP_TIMEOUT,
         schedule: None,
         requires_determinism: cfg!(tokio_unstable),
+        start_time: UNIX_EPOCH + Duration::from_micros(WALL_ORIGIN.as_unix_micros()),
+        adjust_process: Arc::new(|_, _, config| config),
+        real_timers: RealTimers::before_test(),
         config,
     };
     Simulation {
@@ -100,6 +112,9 @@ struct Settings {
     stop_timeout: Duration,
     schedule: Option<Schedule>,
     requires_determinism: bool,
+    start_time: SystemTime,
+    adjust_process: AdjustProcess,
+    real_timers: RealTimers,
 }
 
 impl Simulation {
@@ -150,6 +165,27 @@ impl Simulation {
     /// to 30 s.
     pub const fn stop_timeout(mut self, timeout: Duration) -> Self {
         self.settings.stop_timeout = timeout;
+        self
+    }
+
+    /// Sets what the wall clocks show when a run begins, in the years 2000 to 2199. Defaults to the start of 2026, in UTC.
+    ///
+    /// A run lasts only a few minutes. So to test a nightly job, start a minute or so before it is due.
+    /// [`Summary::jobs`] shows whether it ran.
+    pub const fn start_time(mut self, time: SystemTime) -> Self {
+        self.settings.start_time = time;
+        self
+    }
+
+    /// Lets each process have its own config, for example another port in its metadata, or a setting that a rolling
+    /// update changes.
+    ///
+    /// `adjust` receives the process's host, its [`attempt`](Env::attempt), and the config that it would otherwise get.
+    pub fn process_config(
+        mut self,
+        adjust: impl Fn(Host, u32, Config) -> Config + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.adjust_process = Arc::new(adjust);
         self
     }
 
@@ -276,6 +312,10 @@ impl Settings {
         self.validate_ranges().map_err(|error| error.to_string())
     }
 
+    fn since_epoch(&self) -> Duration {
+        self.start_time.duration_since(UNIX_EPOCH).unwrap_or_default()
+    }
+
     fn validate_ranges(&self) -> Result<(), Invalid> {
         let min = *self.replicas.start();
         let max = *self.replicas.end();
@@ -313,6 +353,14 @@ impl Settings {
         }
         if self.stop_timeout > MAX_WAIT {
             return invalid("stop_timeout", &self.stop_timeout, "at most 24h".to_owned());
+        }
+
+        if !START_TIMES.contains(&self.since_epoch().as_secs()) {
+            return invalid(
+                "start_time",
+                &self.start_time,
+                "in the years 2000 to 2199".to_owned(),
+            );
         }
 
         if let Some(schedule) = &self.schedule {
@@ -411,6 +459,9 @@ pub struct Summary {
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of calls to [`Env::cover`], by name. Names that were never covered are absent.
     pub coverage: BTreeMap<&'static str, u64>,
+    /// For each job that the service has used, how many of its runs were attempted, in all seeds together. Retries of
+    /// one run count once.
+    pub jobs: BTreeMap<String, u64>,
     /// The seeds whose two runs differed. See [`Simulation::require_determinism`].
     pub differing_seeds: Vec<u64>,
 }
@@ -428,6 +479,16 @@ impl fmt::Display for Summary {
         if !self.chaos.is_zero() {
             let percent = 100.0 * self.granting.div_duration_f64(self.chaos);
             write!(f, "; locks were available for {percent:.0}% of the chaos")?;
+        }
+
+        // Jobs without runs come first, because the test says nothing about them.
+        let mut jobs: Vec<_> = self.jobs.iter().collect();
+        jobs.sort_by_key(|&(_, runs)| runs);
+        for (key, runs) in jobs.iter().take(SHOWN_JOBS) {
+            write!(f, "\njob {key:?}: {runs} runs")?;
+        }
+        if jobs.len() > SHOWN_JOBS {
+            write!(f, "\nand {} more jobs", jobs.len() - SHOWN_JOBS)?;
         }
         Ok(())
     }

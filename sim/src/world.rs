@@ -23,7 +23,7 @@ impl std::fmt::Display for NodeIndex {
 }
 
 /// True time at which every run begins. No event is earlier.
-pub const START: Instant = Instant::from_millis(1_000);
+pub const START: Instant = Instant::ZERO;
 
 /// A process: its node, and its state in the run.
 #[derive(Debug)]
@@ -158,10 +158,12 @@ pub struct World {
     pub(crate) healed: Option<Instant>,
     /// Whether a process has ever changed its address.
     pub(crate) has_moved_process: bool,
+    /// The clock with which each host starts.
+    pub(crate) true_clock: Clock,
 }
 
 impl World {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(true_clock: Clock) -> Self {
         log::set_virtual_time(Duration::ZERO);
         Self {
             now: START,
@@ -173,6 +175,7 @@ impl World {
             elsewhere: BTreeMap::new(),
             healed: None,
             has_moved_process: false,
+            true_clock,
         }
     }
 
@@ -188,7 +191,7 @@ impl World {
     pub(crate) fn program_clock(&self, host: Option<Host>) -> HostClock {
         let clock = match host {
             Some(host) => Arc::clone(&self.hosts[host.0].shared_clock),
-            None => Arc::default(),
+            None => Arc::new(Mutex::new(self.true_clock)),
         };
         HostClock::new(Arc::clone(&self.shared_now), clock)
     }

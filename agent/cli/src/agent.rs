@@ -93,9 +93,8 @@ pub(crate) fn run(agent: Agent) -> anyhow::Result<ExitCode> {
         options.log_format.unwrap_or_default(),
     )?;
 
-    // The current-thread runtime serves all ready connections before it runs the node, which can then pack
-    // their calls into few datagrams. A worker of the multi-threaded runtime would run the node after each
-    // request.
+    // The node has a thread of its own. One more serves all connections, and the calls of those that are ready together
+    // can then share datagrams.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -131,7 +130,9 @@ async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) 
         (start_dev(&file).await?, None)
     } else {
         let (config, key_file) = node_config(settings, config_file)?;
-        (quorate::start(config).await?, key_file)
+
+        // Otherwise the crash of an agent would make every replica empty its cache.
+        (quorate::start(config.may_cast(false)).await?, key_file)
     };
 
     // Clients can get leases from here on, so the socket file has to outlive an unclean exit.

@@ -233,7 +233,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
     let members: Vec<Member> = view.client.get("/v1/members").await?;
 
     let mut table = Table::with_header(&[
-        "node", "name", "zone", "address", "role", "state", "version", "voting",
+        "node", "name", "zone", "address", "role", "state", "version", "voting", "metadata",
     ]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
@@ -244,15 +244,21 @@ async fn members(view: &View) -> anyhow::Result<()> {
         } else {
             "-"
         };
+        let is_leaving = member.leaving && member.state == "alive";
         table.row(vec![
             member.id,
             member.name.to_string(),
             member.zone.to_string(),
             addr.unwrap_or_default(),
             member.role,
-            member.state,
+            if is_leaving {
+                "leaving".into()
+            } else {
+                member.state
+            },
             member.version.to_string(),
             group.into(),
+            member.metadata.to_string(),
         ]);
     }
 

@@ -1,6 +1,7 @@
 //! Access control: which requests a service accepts.
 
 use crate::problem::Problem;
+use bytes::Bytes;
 use core::fmt;
 use core::net::IpAddr;
 use http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
@@ -32,19 +33,27 @@ enum Scope {
     Token(String),
 }
 
-/// Whether a client may read the errors of the application's work.
+/// Whether a client may read the application's text that can contain a secret: the errors of its work, and the
+/// members' metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ErrorText {
+pub(crate) enum PrivateText {
     Shown,
     Hidden,
 }
 
-impl ErrorText {
+impl PrivateText {
     /// Replaces a hidden error with the way to read it. `command` is the subcommand of `quorate` that shows it.
     pub(crate) fn redact(self, error: &mut String, command: &str) {
         if self == Self::Hidden {
             *error =
                 format!("(hidden without a token; run `quorate {command}` on this host to see the error)");
+        }
+    }
+
+    /// Does the same for a member's metadata.
+    pub(crate) fn redact_metadata(self, metadata: &mut Bytes) {
+        if self == Self::Hidden && !metadata.is_empty() {
+            *metadata = Bytes::from_static(b"(hidden without a token; run `quorate members` on this host)");
         }
     }
 }
@@ -75,7 +84,7 @@ impl Access {
     /// Grants read-only access, for TCP on a loopback address.
     ///
     /// Every user of the machine can connect there. So a client sees which work is failing, but not the text
-    /// of its error, which can contain a secret.
+    /// of its error or the members' metadata, which can contain a secret.
     pub fn read_only() -> Self {
         Self::new(Scope::Reading)
     }
@@ -119,11 +128,11 @@ impl Access {
         self.scope == Scope::Probes
     }
 
-    /// Returns what a client that has passed [`check_rights`](Self::check_rights) may read of an error.
-    pub(crate) const fn error_text(&self) -> ErrorText {
+    /// Returns what a client that has passed [`check_rights`](Self::check_rights) may read.
+    pub(crate) const fn private_text(&self) -> PrivateText {
         match self.scope {
-            Scope::Socket | Scope::Token(_) => ErrorText::Shown,
-            Scope::Probes | Scope::Reading => ErrorText::Hidden,
+            Scope::Socket | Scope::Token(_) => PrivateText::Shown,
+            Scope::Probes | Scope::Reading => PrivateText::Hidden,
         }
     }
 

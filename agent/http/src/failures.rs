@@ -1,6 +1,6 @@
 //! `GET /v1/failures`: the jobs, shards and elections that need an operator.
 
-use crate::access::ErrorText;
+use crate::access::PrivateText;
 use crate::body::{self, Body};
 use crate::jobs::unix_ms;
 use crate::node::{JSON, Nodes, Unanswered};
@@ -27,8 +27,8 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    pub(crate) fn new(mut failure: Failure, error_text: ErrorText) -> Self {
-        error_text.redact(&mut failure.error, "failures");
+    pub(crate) fn new(mut failure: Failure, private_text: PrivateText) -> Self {
+        private_text.redact(&mut failure.error, "failures");
 
         Self {
             attempts: failure.attempts,
@@ -57,10 +57,10 @@ pub(crate) struct FailingList {
 }
 
 impl FailingList {
-    pub(crate) fn new(failures: Failures, error_text: ErrorText) -> Self {
+    pub(crate) fn new(failures: Failures, private_text: PrivateText) -> Self {
         let failing = |(name, failure)| Failing {
             name,
-            attempts: Attempts::new(failure, error_text),
+            attempts: Attempts::new(failure, private_text),
         };
         Self {
             failing: failures.count,
@@ -144,7 +144,7 @@ fn first_names<'a>(names: impl Iterator<Item = &'a String>, count: usize) -> Opt
 }
 
 /// Returns everything that is failing anywhere in the cluster.
-pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Response<Body>, Problem> {
+pub(crate) async fn list(cluster: &Cluster, private_text: PrivateText) -> Result<Response<Body>, Problem> {
     // Take the snapshot of the members first: a replica that does not answer may no longer be one afterwards.
     let nodes = Nodes::new(cluster).await?;
     let failures = cluster.list_failures().await;
@@ -153,14 +153,14 @@ pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Res
     }
 
     let mut report = Report {
-        jobs: FailingList::new(failures.jobs, error_text),
-        elections: FailingList::new(failures.elections, error_text),
-        leases: FailingList::new(failures.leases, ErrorText::Shown),
+        jobs: FailingList::new(failures.jobs, private_text),
+        elections: FailingList::new(failures.elections, private_text),
+        leases: FailingList::new(failures.leases, PrivateText::Shown),
         unanswered: nodes.unanswered(failures.unanswered),
         ..Report::default()
     };
     for (name, shards) in failures.shards {
-        let shards = FailingList::new(shards, error_text);
+        let shards = FailingList::new(shards, private_text);
         report.shards.push(ShardSet { name, shards });
     }
     for (key, due) in failures.missed {

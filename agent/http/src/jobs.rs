@@ -1,6 +1,6 @@
 //! Requests about scheduled jobs.
 
-use crate::access::ErrorText;
+use crate::access::PrivateText;
 use crate::body::{self, Body};
 use crate::failures::Attempts;
 use crate::problem::{Problem, Queueing};
@@ -117,7 +117,7 @@ struct Record {
 }
 
 impl Record {
-    fn new(key: String, run: LastRun, error_text: ErrorText) -> Self {
+    fn new(key: String, run: LastRun, private_text: PrivateText) -> Self {
         Self {
             key,
             due_ms: unix_ms(run.due),
@@ -127,7 +127,7 @@ impl Record {
             host: run.host,
             took_ms: run.took.map(|took| took.as_millis()),
             last_success_ms: run.last_success.map(unix_ms),
-            failure: run.failure.map(|failure| Attempts::new(failure, error_text)),
+            failure: run.failure.map(|failure| Attempts::new(failure, private_text)),
             missed_ms: run.missed.map(unix_ms),
             missed: run.missed.map(|due| WallTime::from(due).to_string()),
         }
@@ -138,7 +138,7 @@ impl Record {
 pub(crate) async fn list(
     cluster: &Cluster,
     prefix: String,
-    error_text: ErrorText,
+    private_text: PrivateText,
 ) -> Result<Response<Body>, Problem> {
     let runs = cluster
         .list_jobs()
@@ -148,7 +148,7 @@ pub(crate) async fn list(
     let lines = runs
         .into_iter()
         .filter(move |(key, _)| key.starts_with(&prefix))
-        .map(move |(key, run)| body::line(&Record::new(key, run, error_text)));
+        .map(move |(key, run)| body::line(&Record::new(key, run, private_text)));
     Ok(body::lines(stream::iter(lines)))
 }
 
@@ -201,7 +201,7 @@ pub(crate) async fn run_now(
 pub(crate) async fn remove(
     cluster: &Cluster,
     key: String,
-    error_text: ErrorText,
+    private_text: PrivateText,
 ) -> Result<Response<Body>, Problem> {
     let job = cluster.job(&key).wait(REMOVAL_WAIT);
     let removal = async {
@@ -217,6 +217,6 @@ pub(crate) async fn remove(
         return Err(Problem::not_found(format!("no run recorded for {key:?}")));
     };
 
-    let record = Record::new(key, last, error_text);
+    let record = Record::new(key, last, private_text);
     Ok(body::json(StatusCode::OK, "application/json", &record))
 }

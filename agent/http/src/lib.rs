@@ -266,7 +266,7 @@ impl Api {
                     // Boxing keeps this large future out of every request's future.
                     Box::pin(jobs::run_now(&self.cluster, decode(key)?, which, caller)).await
                 }
-                Method::DELETE => jobs::remove(&self.cluster, decode(key)?, self.access.error_text()).await,
+                Method::DELETE => jobs::remove(&self.cluster, decode(key)?, self.access.private_text()).await,
                 _ => Err(Problem::method("POST, DELETE")),
             };
         }
@@ -323,7 +323,7 @@ impl Api {
         query: &Query<'_>,
     ) -> Result<Response<Body>, Problem> {
         let is_get = matches!(*method, Method::GET | Method::HEAD);
-        let error_text = self.access.error_text();
+        let private_text = self.access.private_text();
 
         match path {
             "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/failures" | "/v1/entities" | "/v1/status"
@@ -342,18 +342,18 @@ impl Api {
             "/v1/status" => status::status(self).await,
             "/v1/jobs" => {
                 let prefix = query.text("prefix").unwrap_or_default();
-                jobs::list(&self.cluster, prefix, error_text).await
+                jobs::list(&self.cluster, prefix, private_text).await
             }
-            "/v1/shards" => shards::list(&self.cluster, error_text).await,
-            "/v1/failures" => Box::pin(failures::list(&self.cluster, error_text)).await,
+            "/v1/shards" => shards::list(&self.cluster, private_text).await,
+            "/v1/failures" => Box::pin(failures::list(&self.cluster, private_text)).await,
             "/v1/entities" => {
                 entities::list(&self.cluster, query.text("topic"), query.number("limit")?).await
             }
-            "/v1/members" => node::members(&self.cluster).await,
+            "/v1/members" => node::members(&self.cluster, private_text).await,
             "/v1/events" if query.text("recent").is_some() => {
-                Ok(node::recent_events(&self.cluster, error_text))
+                Ok(node::recent_events(&self.cluster, private_text))
             }
-            "/v1/events" => Ok(node::events(&self.cluster, error_text)),
+            "/v1/events" => Ok(node::events(&self.cluster, private_text)),
             _ => Err(Problem::not_found(format!("unknown path {path:?}"))),
         }
     }

@@ -1,6 +1,6 @@
 //! Requests about the node and its members.
 
-use crate::access::ErrorText;
+use crate::access::PrivateText;
 use crate::body::{self, Body};
 use crate::problem::Problem;
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use futures_lite::{future, stream};
 use http::{Response, StatusCode};
 use quorate_driver::status::{MemberState, Status};
 use quorate_driver::{Cluster, ClusterEvent, Member, MessageError, NodeId, Role};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub(crate) const JSON: &str = "application/json";
@@ -58,6 +58,10 @@ struct MemberRow {
     addr: Option<SocketAddr>,
     role: Role,
     state: MemberState,
+    /// Whether the member has begun to shut down.
+    leaving: bool,
+    #[serde(serialize_with = "escape")]
+    metadata: Bytes,
     /// The member's quorate version, or empty if it is unknown.
     version: String,
     /// Whether the member is a voter, as far as this node knows.
@@ -65,6 +69,13 @@ struct MemberRow {
     leader: bool,
     /// Whether this is the node that answers.
     this: bool,
+}
+
+/// Serializes bytes as text, in which those that are not UTF-8 look like `\xff`.
+fn escape<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    let chunks = bytes.utf8_chunks();
+    let text = chunks.map(|chunk| format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii()));
+    serializer.serialize_str(&text.collect::<String>())
 }
 
 /// A replica that did not answer, so that its part is missing from a list.
@@ -88,6 +99,8 @@ impl Nodes {
                 .or_else(|| Some(cluster.local_addr()).filter(|addr| !addr.ip().is_unspecified())),
             role: status.role,
             state: MemberState::Alive,
+            leaving: status.leaving,
+            metadata: cluster.metadata(),
             version: env!("CARGO_PKG_VERSION").into(),
             voter: false,
             leader: false,
@@ -142,6 +155,8 @@ impl Nodes {
             addr: Some(member.addr),
             role: member.role,
             state: member.state,
+            leaving: member.leaving,
+            metadata: member.metadata,
             version: member.release,
             this: false,
             ..self.this.clone()
@@ -161,8 +176,11 @@ impl Nodes {
 }
 
 /// Returns all members, ordered by id.
-pub(crate) async fn members(cluster: &Cluster) -> Result<Response<Body>, Problem> {
-    let rows = Nodes::new(cluster).await?.rows();
+pub(crate) async fn members(cluster: &Cluster, private_text: PrivateText) -> Result<Response<Body>, Problem> {
+    let mut rows = Nodes::new(cluster).await?.rows();
+    for row in &mut rows {
+        private_text.redact_metadata(&mut row.metadata);
+    }
     Ok(body::json(StatusCode::OK, JSON, &rows))
 }
 
@@ -176,9 +194,13 @@ struct EventLine {
     event: ClusterEvent,
 }
 
-fn event_line(mut event: ClusterEvent, age: Duration, error_text: ErrorText) -> Bytes {
-    if let ClusterEvent::RunFailed { error, .. } = &mut event {
-        error_text.redact(error, "failures");
+fn event_line(mut event: ClusterEvent, age: Duration, private_text: PrivateText) -> Bytes {
+    match &mut event {
+        ClusterEvent::RunFailed { error, .. } => private_text.redact(error, "failures"),
+        ClusterEvent::MemberJoined(member)
+        | ClusterEvent::MemberUpdated(member)
+        | ClusterEvent::MemberLeft { member, .. } => private_text.redact_metadata(&mut member.metadata),
+        _ => {}
     }
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -190,19 +212,19 @@ fn event_line(mut event: ClusterEvent, age: Duration, error_text: ErrorText) -> 
 }
 
 /// Returns the recent events, oldest first.
-pub(crate) fn recent_events(cluster: &Cluster, error_text: ErrorText) -> Response<Body> {
+pub(crate) fn recent_events(cluster: &Cluster, private_text: PrivateText) -> Response<Body> {
     let events = cluster.events().recent();
     let now = cluster.now();
 
     let lines: Vec<_> = events
         .into_iter()
-        .map(|(time, event)| event_line(event, now.saturating_sub(time), error_text))
+        .map(|(time, event)| event_line(event, now.saturating_sub(time), private_text))
         .collect();
     body::lines(stream::iter(lines))
 }
 
 /// Returns a stream of all future events. It ends when the node starts to leave.
-pub(crate) fn events(cluster: &Cluster, error_text: ErrorText) -> Response<Body> {
+pub(crate) fn events(cluster: &Cluster, private_text: PrivateText) -> Response<Body> {
     let events = cluster.events().without_initial_joins();
     body::lines(stream::unfold(
         (cluster.clone(), events),
@@ -214,7 +236,7 @@ pub(crate) fn events(cluster: &Cluster, error_text: ErrorText) -> Response<Body>
 
             // Poll the events first, so that the last ones are not lost.
             let event = future::or(events.next(), end).await?;
-            Some((event_line(event, Duration::ZERO, error_text), (cluster, events)))
+            Some((event_line(event, Duration::ZERO, private_text), (cluster, events)))
         },
     ))
 }

@@ -1,6 +1,6 @@
 //! `GET /v1/shards`.
 
-use crate::access::ErrorText;
+use crate::access::PrivateText;
 use crate::body::{self, Body};
 use crate::failures::FailingList;
 use crate::node::Nodes;
@@ -36,7 +36,7 @@ struct Replica {
 }
 
 /// Returns one line for each set of shards.
-pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Response<Body>, Problem> {
+pub(crate) async fn list(cluster: &Cluster, private_text: PrivateText) -> Result<Response<Body>, Problem> {
     let sets = cluster
         .list_shards()
         .await
@@ -59,7 +59,7 @@ pub(crate) async fn list(cluster: &Cluster, error_text: ErrorText) -> Result<Res
             unowned: info.unowned,
             unowned_names: info.unowned_names.into_iter().take(MAX_NAMES).collect(),
             moves: info.moves,
-            failing: FailingList::new(info.failing, error_text),
+            failing: FailingList::new(info.failing, private_text),
             unanswered: info.unanswered,
         })
     });

@@ -204,7 +204,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     let ready = not_ready.is_none();
 
     for failed in state.health.failed_loops.values_mut() {
-        api.access.error_text().redact(&mut failed.error, "status");
+        api.access.private_text().redact(&mut failed.error, "status");
     }
 
     // The reason for not being ready is often the consensus problem itself, which should appear only once.

@@ -432,3 +432,28 @@ async fn each_deadline_comes_in_time_for_a_clock_that_is_a_twelfth_slow() {
 
     check(next_line(&mut stream).await, "renewed", began);
 }
+
+#[tokio::test]
+async fn metadata_is_escaped_text_and_needs_the_socket_or_a_token() {
+    let config = Config::default().metadata(*b"made-up-secret\xff\n");
+    let nodes = quorate::start_test_nodes(config, 2).await.expect("free ports");
+
+    for path in ["/v1/members", "/v1/events?recent"] {
+        for access in [Access::unix_socket(), Access::token(TOKEN)] {
+            let mut api = quorate_http::api(&nodes[0], access);
+            while !text(get(&mut api, path).await).await.contains("made-up-secret") {
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+
+        let mut anonymous = quorate_http::api(&nodes[0], Access::read_only());
+        let hidden = text(get(&mut anonymous, path).await).await;
+        assert!(!hidden.contains("made-up-secret"), "{hidden}");
+        assert!(hidden.contains("hidden without a token"), "{hidden}");
+    }
+
+    nodes[0].set_metadata(*b"new\xff\n").expect("a short value");
+    let mut api = quorate_http::api(&nodes[0], Access::unix_socket());
+    let members = text(get(&mut api, "/v1/members").await).await;
+    assert!(members.contains(r#""metadata":"new\\xff\n""#), "{members}");
+}

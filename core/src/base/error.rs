@@ -33,6 +33,9 @@ pub enum SendRefusal {
     /// A subscription has more than one receiver.
     #[error("a subscription must be addressed to a single node")]
     SubscriptionForAll,
+    /// The message is not a request, and [`may_cast`](crate::Config#structfield.may_cast) is off.
+    #[error("this node was started with may_cast = false, so it can send only requests")]
+    MayNotCast,
     /// No member has this id.
     #[error("node {0} is not a member")]
     UnknownPeer(NodeId),

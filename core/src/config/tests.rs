@@ -297,6 +297,7 @@ impl Arbitrary for Config {
             name: Arbitrary::arbitrary(g),
             zone: Arbitrary::arbitrary(g),
             metadata: Arbitrary::arbitrary(g),
+            may_cast: Arbitrary::arbitrary(g),
             role: *g.choose(&[Role::Eligible, Role::Observer]).unwrap(),
             own_thread: Arbitrary::arbitrary(g),
             segmentation_offload: Arbitrary::arbitrary(g),

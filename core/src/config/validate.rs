@@ -94,6 +94,14 @@ impl core::error::Error for ConfigError {}
 pub(super) struct Faults(Vec<ConfigFault>);
 
 impl Faults {
+    fn into_result(self) -> Result<(), ConfigError> {
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(ConfigError { faults: self.0 })
+        }
+    }
+
     pub(super) fn add(&mut self, field: &'static str, value: impl Debug, allowed: impl Into<String>) {
         self.0.push(ConfigFault {
             field,
@@ -129,6 +137,16 @@ impl Faults {
     }
 }
 
+/// Checks a new value of `metadata`.
+///
+/// # Errors
+/// The error of a config with that value.
+pub fn check_metadata(metadata: &[u8]) -> Result<(), ConfigError> {
+    let mut faults = Faults(Vec::new());
+    faults.length("metadata", metadata.len(), 0, MAX_METADATA);
+    faults.into_result()
+}
+
 /// Describes the first thing in a witness URL that was probably not meant to be part of it. The description quotes
 /// no value, because the URL may contain a password.
 fn find_stray_text(url: &WitnessUrl) -> Option<String> {
@@ -161,11 +179,7 @@ impl Config {
         self.check_messaging(&mut faults);
         self.check_limits(&mut faults);
 
-        if faults.0.is_empty() {
-            Ok(())
-        } else {
-            Err(ConfigError { faults: faults.0 })
-        }
+        faults.into_result()
     }
 
     fn check_seeds(&self, faults: &mut Faults) {

@@ -21,7 +21,8 @@ use {crate::base::WallTime, std::time::SystemTime};
 pub enum ClusterEvent {
     /// A process became a member. For each id, `MemberJoined` and `MemberLeft` strictly alternate.
     MemberJoined(Member),
-    /// A member's address changed, or this node learned its name, zone, metadata or release.
+    /// A member's address, state or metadata changed, it began to leave, or this node learned its name, zone or
+    /// release.
     MemberUpdated(Member),
     /// A process is no longer a member.
     #[non_exhaustive]
@@ -52,7 +53,8 @@ pub enum ClusterEvent {
     /// - A message was too large or could not be decoded, or its handler failed or was dropped.
     /// - A topic is now served whose messages were refused earlier.
     ///
-    /// Requests cause no such event, and neither does a member that leaves with everything delivered.
+    /// Requests cause no such event. Neither does a member that leaves with everything delivered, or the failure of
+    /// one that [may not cast](crate::Config#structfield.may_cast).
     ///
     /// `Cluster::events` merges losses into at most one event per second, and one always follows the last loss. If
     /// older messages from the sender have yet to be handled, the event is repeated after them, because they could

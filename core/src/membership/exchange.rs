@@ -344,7 +344,11 @@ impl Exchanges {
         }
 
         // The peer needs no record about itself: it received its own tombstone when it sent its JOIN.
-        let ids = cx.table.ids().chain(cx.table.tombstones().ids());
+        let ids = cx
+            .table
+            .ids()
+            .chain([cx.table.me()])
+            .chain(cx.table.tombstones().ids());
         let mut push = Push::new(exchange, ids.filter(|&id| id != peer).collect());
         push.send_next_pages(cx, peer);
         self.pushes.insert(peer, push);

@@ -7,7 +7,7 @@
 use super::record::{RECORDS_PER_FRAME, put_records};
 use super::scope::{Scope, Timer};
 use super::suspicion::ceil_log2;
-use crate::base::NodeId;
+use crate::base::{Instant, NodeId};
 use crate::config::Config;
 use crate::wire::kind;
 use alloc::collections::BTreeMap;
@@ -31,6 +31,8 @@ pub(super) struct Gossip {
     ranks: BTreeMap<NodeId, GossipRank>,
     queue: BTreeMap<GossipRank, NodeId>,
     serial: u64,
+    /// An interval after the last round.
+    next_round: Instant,
 }
 
 impl Gossip {
@@ -85,8 +87,15 @@ impl Gossip {
         }
     }
 
+    /// Arms the next round for as early as the interval between rounds allows.
+    pub(super) fn expedite(&self, cx: &mut Scope<'_>) {
+        cx.timers.set(Timer::Gossip, cx.now.max(self.next_round));
+    }
+
     /// Sends the records at the front of the queue to `peers`.
     pub(super) fn send_round(&mut self, cx: &mut Scope<'_>, peers: &[NodeId]) {
+        self.next_round = cx.now + cx.config.tuning.gossip_interval;
+
         let limit = 3 * ceil_log2(cx.table.len() + 2).max(1);
         let first = self.queue.iter().take(RECORDS_PER_FRAME * MAX_PAGES);
         let batch: Vec<(GossipRank, NodeId)> = first.map(|(&rank, &id)| (rank, id)).collect();

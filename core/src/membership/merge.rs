@@ -125,8 +125,10 @@ impl Membership {
         source: Source,
     ) -> Option<Record> {
         let id = record.id;
-        let has_newer_details = self.table.get_mut(id)?.expect_details(record.details);
-        if has_newer_details {
+        let entry = self.table.get_mut(id)?;
+        entry.merge_quiet(record.flags.quiet);
+        entry.expect_details(record.details);
+        if entry.details().is_none_or(|ours| ours.version < record.details) {
             self.details.request(lend!(self, cx), id, source.sender());
         }
 
@@ -143,10 +145,6 @@ impl Membership {
                 self.accuse(cx, id, record.accuser);
             }
             return None;
-        }
-
-        if record.state == State::Left {
-            self.table.get_mut(id)?.set_quiet(record.flags.quiet);
         }
 
         match record.state {
@@ -220,7 +218,7 @@ impl Membership {
         }
 
         if record.state == State::Failed || refutation.is_none() {
-            // The sender dropped the name and metadata when it stored the tombstone, and a JOIN restores them
+            // The sender dropped the details when it stored the tombstone, and a JOIN restores them
             // immediately. While this node's address is unknown, a JOIN is also the only way to introduce it.
             self.peers.start_join(lend!(self, cx), from, Purpose::Introduce);
         }
@@ -241,9 +239,9 @@ impl Membership {
 
         if record.state == State::Alive && self.get(id).is_some_and(|member| member.addr != record.addr) {
             self.table.set_addr(id, record.addr);
-            self.emit_update(cx, id);
             self.probe_old_path(cx, record);
         }
+        self.emit_update(cx, id);
 
         if source.is_news() {
             self.spread(cx, id);
@@ -258,7 +256,7 @@ impl Membership {
         }
     }
 
-    /// Handles DETAILS, whose entries (id, version, name, zone, metadata) run to the end of the frame.
+    /// Handles DETAILS, whose entries run to the end of the frame.
     pub(super) fn handle_details(
         &mut self,
         cx: &mut Context<'_>,
@@ -269,19 +267,39 @@ impl Membership {
         while !reader.is_empty() {
             let (id, version) = Wire::read(&mut reader).ok_or(BadFrame)?;
             let details = Details::read(&mut reader, version).ok_or(BadFrame)?;
-            let Some(entry) = self.table.get_mut(id) else {
-                continue;
-            };
 
-            let changed = entry.set_details(from, &details);
-            if !entry.lacks_details() {
-                self.details.remove(id);
-            }
-            if changed {
+            let has_changed = self.merge_details(cx, id, from, &details);
+            if has_changed {
                 self.emit_update(cx, id);
             }
         }
         Ok(())
+    }
+
+    /// Stores the details of the member `id` that `from` has sent, and passes on the news of a later version.
+    /// Returns whether they changed.
+    pub(super) fn merge_details(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        from: NodeId,
+        details: &Details<'_>,
+    ) -> bool {
+        let Some(entry) = self.table.get_mut(id) else {
+            return false;
+        };
+
+        let earlier = entry.details().map(|earlier| earlier.version);
+        let has_changed = entry.set_details(from, details);
+        if !entry.lacks_details() {
+            self.details.remove(id);
+        }
+
+        if earlier.is_some_and(|earlier| earlier < details.version) {
+            self.spread(cx, id);
+            self.expedite_gossip(cx);
+        }
+        has_changed
     }
 
     /// Handles a LEAVE. A process can announce only its own departure.
@@ -300,7 +318,7 @@ impl Membership {
 
         cx.send(from, kind::LEAVE_ACK, |_| {});
         if let Some(entry) = self.table.get_mut(from) {
-            entry.set_quiet(quiet);
+            entry.merge_quiet(quiet);
             self.remove_member(cx, from, LeaveReason::Left, incarnation);
             return Ok(());
         }
@@ -316,7 +334,7 @@ impl Membership {
                 addr,
                 incarnation,
                 state: State::Left,
-                flags: Flags { quiet, ..Flags::NONE },
+                flags: Flags::quiet_if(quiet),
                 age: 0,
                 ..old.unwrap_or(self.table.own_record())
             };
@@ -375,6 +393,7 @@ impl Membership {
         entry.suspect(accuser);
         if is_first {
             self.detector.update_suspicion(lend!(self, cx), id);
+            self.emit_update(cx, id);
         }
         self.spread(cx, id);
     }
@@ -479,7 +498,6 @@ impl Membership {
         reason: LeaveReason,
         incarnation: Incarnation,
     ) {
-        let is_quiet = self.table.get(id).is_some_and(Entry::is_quiet);
         let Some(last) = self.take_member(cx, id, reason) else {
             return;
         };
@@ -493,7 +511,7 @@ impl Membership {
             incarnation,
             flags: Flags {
                 replaced: reason == LeaveReason::Replaced,
-                quiet: reason == LeaveReason::Left && is_quiet,
+                ..last.flags
             },
             accuser: NodeId::MIN,
             ..last
@@ -529,7 +547,7 @@ impl Membership {
     /// never arrived here, and can no longer report them.
     fn record_unseen_departure(&mut self, cx: &mut Context<'_>, record: Record) {
         let has_overlapped = u64::from(record.age) <= (cx.now - self.started_at).as_secs();
-        if has_overlapped && !record.has_left_quietly() {
+        if has_overlapped && !record.flags.quiet {
             cx.emit(ClusterEvent::messages_lost(Some(record.id), None));
         }
         self.add_tombstone(cx, record);

@@ -28,6 +28,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_s
 const AWAITED_TRIES: u32 = 5;
 /// JOIN flag: acknowledges a JOIN.
 const FLAG_ACK: u8 = 1;
+/// JOIN flag: the sender is [quiet](Flags::quiet).
+const FLAG_QUIET: u8 = 8;
 
 /// Why a JOIN is sent. The values are its flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -281,7 +283,8 @@ impl Peers {
         pending.tries = pending.tries.saturating_add(1);
 
         let own = cx.table.own_record();
-        let details = Details::own(cx.config);
+        let details = cx.table.own_details().published(cx.config);
+        let quiet = if own.flags.quiet { FLAG_QUIET } else { 0 };
 
         // In incarnation 0, the JOIN omits an observed address, because the receiver's own observation is
         // better. A higher incarnation must always carry the address that gossip reports with it. Otherwise,
@@ -294,7 +297,7 @@ impl Peers {
         };
 
         cx.send(id, kind::JOIN, |buf| {
-            (pending.purpose as u8, pending.number).put(buf);
+            (pending.purpose as u8 | quiet, pending.number).put(buf);
             (own.incarnation, own.role, own.version, details.version).put(buf);
             (claimed, peer.addr).put(buf);
             details.put(buf);
@@ -341,7 +344,7 @@ impl Peers {
                 state: State::Alive,
                 role,
                 version,
-                flags: Flags::NONE,
+                flags: Flags::quiet_if(flags & FLAG_QUIET != 0),
                 details,
                 accuser: NodeId::MIN,
                 age: 0,

@@ -1,6 +1,6 @@
 //! The records that this node holds: its own, the members', and the tombstones of departed members.
 
-use super::details::{Details, DetailsVersion};
+use super::details::{Details, DetailsVersion, OwnDetails};
 use super::record::{Flags, Incarnation, NO_ADDR, Record, State};
 use super::tombstones::Tombstones;
 use crate::base::{IdMap, Instant, NodeId, SMALL_CLUSTER, canonical};
@@ -12,6 +12,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use bytes::Bytes;
 use core::net::SocketAddr;
+use core::ops::BitXor as _;
 
 /// A live member. Only the table changes its address and incarnation, because indexes depend on them.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ pub(super) struct Entry {
     received_details: DetailsVersion,
     /// The latest known accuser.
     accuser: NodeId,
-    /// Whether the latest report of its departure was [quiet](Flags::quiet).
+    /// Whether it is known to be [quiet](Flags::quiet).
     is_quiet: bool,
 }
 
@@ -44,6 +45,7 @@ impl Entry {
                 name: String::new(),
                 zone: String::new(),
                 metadata: Bytes::new(),
+                leaving: false,
                 role: record.role,
                 version: record.version,
                 release: String::new(),
@@ -53,7 +55,7 @@ impl Entry {
             details: record.details,
             received_details: DetailsVersion::NONE,
             accuser: record.accuser,
-            is_quiet: false,
+            is_quiet: record.flags.quiet,
         }
     }
 
@@ -61,7 +63,7 @@ impl Entry {
         &self.member
     }
 
-    pub(super) const fn record(&self) -> Record {
+    pub(super) fn record(&self) -> Record {
         Record {
             id: self.member.id,
             addr: self.member.addr,
@@ -72,19 +74,17 @@ impl Entry {
             },
             role: self.member.role,
             version: self.member.version,
-            flags: Flags::NONE,
-            details: self.details,
+            flags: Flags::quiet_if(self.is_quiet),
+            // Announce only what this node can supply. The first version always exists.
+            details: self.received_details.max(DetailsVersion::FIRST),
             accuser: self.accuser,
             age: 0,
         }
     }
 
-    pub(super) const fn is_quiet(&self) -> bool {
-        self.is_quiet
-    }
-
-    pub(super) const fn set_quiet(&mut self, is_quiet: bool) {
-        self.is_quiet = is_quiet;
+    /// Merges the flag of a record or a LEAVE. A process that is quiet stays so.
+    pub(super) const fn merge_quiet(&mut self, is_quiet: bool) {
+        self.is_quiet |= is_quiet;
     }
 
     pub(super) const fn suspect(&mut self, accuser: NodeId) {
@@ -103,6 +103,7 @@ impl Entry {
             name: &self.member.name,
             zone: &self.member.zone,
             metadata: &self.member.metadata,
+            is_leaving: self.member.leaving,
         })
     }
 
@@ -111,18 +112,15 @@ impl Entry {
         self.received_details < self.details
     }
 
-    /// Records that a version of the details exists. Returns whether it is newer than all known versions.
-    pub(super) fn expect_details(&mut self, version: DetailsVersion) -> bool {
-        let is_newer = version > self.details;
+    /// Records that a version of the details exists.
+    pub(super) fn expect_details(&mut self, version: DetailsVersion) {
         self.details = self.details.max(version);
-        is_newer
     }
 
     /// Stores the details that `from` has sent, unless they are outdated. Returns whether they changed.
-    ///
-    /// A version from the member itself always counts as the newest.
     pub(super) fn set_details(&mut self, from: NodeId, details: &Details<'_>) -> bool {
-        if from == self.member.id {
+        if from == self.member.id && details.version.corrects(self.received_details) {
+            // The member knows best which versions exist.
             self.details = details.version;
         } else if details.version <= self.received_details {
             return false;
@@ -131,12 +129,15 @@ impl Entry {
         self.expect_details(details.version);
 
         let member = &mut self.member;
-        let changed =
-            member.name != details.name || member.zone != details.zone || member.metadata != details.metadata;
+        let changed = member.name != details.name
+            || member.zone != details.zone
+            || member.metadata != details.metadata
+            || member.leaving != details.is_leaving;
         if changed {
             member.name = String::from(details.name);
             member.zone = String::from(details.zone);
             member.metadata = Bytes::copy_from_slice(details.metadata);
+            member.leaving = details.is_leaving;
         }
         changed
     }
@@ -165,6 +166,7 @@ pub(super) struct MemberTable {
     /// Combined hash of the other members and their incarnations; see `member_hash`.
     hash: u64,
     own_flags: Flags,
+    own_details: OwnDetails,
 }
 
 impl MemberTable {
@@ -184,7 +186,8 @@ impl MemberTable {
             voters,
             tombstones: Tombstones::new(config.tuning.tombstone_timeout),
             hash: 0,
-            own_flags: Flags::NONE,
+            own_flags: Flags::quiet_if(!config.may_cast),
+            own_details: OwnDetails::new(config),
         }
     }
 
@@ -210,6 +213,14 @@ impl MemberTable {
         self.own_flags.quiet = true;
     }
 
+    pub(super) const fn own_details(&self) -> &OwnDetails {
+        &self.own_details
+    }
+
+    pub(super) const fn own_details_mut(&mut self) -> &mut OwnDetails {
+        &mut self.own_details
+    }
+
     /// Returns this node's record about itself.
     pub(super) fn own_record(&self) -> Record {
         Record {
@@ -220,7 +231,7 @@ impl MemberTable {
             role: self.role,
             version: PROTOCOL_VERSIONS.1,
             flags: self.own_flags,
-            details: DetailsVersion::OWN,
+            details: self.own_details.version(),
             accuser: NodeId::MIN,
             age: 0,
         }
@@ -306,9 +317,17 @@ impl MemberTable {
         self.hash
     }
 
-    /// Returns a hash that also covers this node. It is equal on two members that have the same records.
+    /// Returns a hash that also covers this node, and the versions of all details. It is equal on two members
+    /// that have the same records.
     pub(super) fn digest(&self) -> u64 {
-        self.hash ^ member_hash(self.me, self.incarnation.0)
+        let own = self.own_record();
+        let records = self.live.values().map(Entry::record).chain([own]);
+
+        // Most details never change. The complement keeps a version from cancelling out an incarnation.
+        records
+            .filter(|record| record.details != DetailsVersion::FIRST)
+            .map(|record| member_hash(record.id, !record.details.0))
+            .fold(self.hash ^ member_hash(own.id, own.incarnation.0), u64::bitxor)
     }
 
     /// Adds a member, and drops its tombstone.
@@ -399,6 +418,37 @@ mod tests {
         assert_ne!(a.digest(), b.digest());
         b.set_state(&a.own_record());
         assert_eq!(a.digest(), b.digest());
+
+        a.own_details_mut().latest.metadata = Bytes::from("new");
+        assert!(a.own_details_mut().publish());
+        assert_ne!(a.digest(), b.digest());
+        let config = Config::default();
+        let details = a.own_details().published(&config);
+        assert!(b.get_mut(id(1)).unwrap().set_details(id(1), &details));
+        assert_eq!(a.digest(), b.digest());
+    }
+
+    #[test]
+    fn details_go_back_only_from_a_version_that_was_invented() {
+        let details = |version, metadata| Details {
+            version: DetailsVersion(version),
+            name: "",
+            zone: "",
+            metadata,
+            is_leaving: false,
+        };
+
+        for (known, from, is_replaced) in [
+            (4, 1, true),
+            (6, 1, false),
+            (u32::MAX, 1, true),
+            (u32::MAX, 2, false),
+        ] {
+            let mut entry = Entry::new(&alive(1));
+            entry.set_details(id(2), &details(known, b"known"));
+            let has_changed = entry.set_details(id(from), &details(5, b"sent"));
+            assert_eq!(has_changed, is_replaced, "version {known}, from {from}");
+        }
     }
 
     #[test]

@@ -288,12 +288,9 @@ fn isolated_node_does_not_revive_departed_members() {
         assert!(net.membership(n).get(departed).is_none());
         let id = net.id(0);
         assert!(net.membership(n).get(id).is_some());
-        assert!(
-            !net.events(n)
-                .iter()
-                .skip(4)
-                .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberJoined(m)) if m.id == departed))
-        );
+
+        let is_join = |event: &&Event| matches!(event, Event::Cluster(ClusterEvent::MemberJoined(member)) if member.id == departed);
+        assert_eq!(net.events(n).iter().filter(is_join).count(), 1);
     }
     net.check();
 }
@@ -663,7 +660,7 @@ fn replaced_node_adopts_address_that_only_one_member_reports() {
             state: State::Failed,
             flags: Flags {
                 replaced: true,
-                ..Flags::NONE
+                ..Flags::quiet_if(false)
             },
             ..m.table.own_record()
         };

@@ -90,9 +90,9 @@ impl Tombstones {
         self.get(now, id)
     }
 
-    pub(super) fn has_left_quietly(&self, id: NodeId) -> bool {
+    pub(super) fn is_quiet(&self, id: NodeId) -> bool {
         let tombstone = self.by_id.get(&id);
-        tombstone.is_some_and(|tombstone| tombstone.record.has_left_quietly())
+        tombstone.is_some_and(|tombstone| tombstone.record.flags.quiet)
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {

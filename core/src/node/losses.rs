@@ -2,7 +2,7 @@
 //!
 //! A sender tells each member of the messages that it has missed. That fails if the sender is gone by then. So the
 //! departure of a process counts as a loss, unless it has said that it owes this node nothing: either in a *final
-//! report* to this node, or by leaving *quietly*, which gossip tells everyone.
+//! report* to this node, or by being *quiet*, which gossip tells everyone.
 //!
 //! This file covers the changes of the member list. Membership itself covers this node's own absence, and the
 //! departures of processes that it never listed.
@@ -23,8 +23,7 @@ impl Node {
         match event {
             ClusterEvent::MemberLeft { member, .. } => {
                 let id = member.id;
-                let owes_nothing =
-                    self.messaging.has_final_report(id) || self.membership.has_left_quietly(id);
+                let owes_nothing = self.messaging.has_final_report(id) || self.membership.was_quiet(id);
                 (!owes_nothing).then(|| ClusterEvent::messages_lost(Some(id), None))
             }
             // A partition has healed. A sender on its other side may have died in the meantime, which is no news

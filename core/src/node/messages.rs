@@ -31,7 +31,9 @@ impl Node {
     /// # Errors
     /// Returns a [`SendRefusal`] without queueing anything.
     pub fn send(&mut self, now: Instant, to: Target, message: NewMessage) -> Result<MessageId, SendRefusal> {
-        let result = if self.state != State::Running {
+        let result = if !message.kind.is_request() && !self.config.may_cast {
+            Err(SendRefusal::MayNotCast)
+        } else if self.state != State::Running {
             if message.has_departed || !matches!(to, Target::Node(_)) {
                 self.messaging.abandon_broadcast(message.kind);
             }

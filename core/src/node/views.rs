@@ -8,6 +8,7 @@ use crate::stats::Stats;
 use crate::status::{ConsensusProblem, ConsensusStatus, Member, MemberState, NotReady, Quarantined, Status};
 use alloc::format;
 use alloc::string::ToString as _;
+use bytes::Bytes;
 use core::fmt;
 
 impl Node {
@@ -20,6 +21,11 @@ impl Node {
     /// `Unset`. A node whose name is not in `voters` has the observer role.
     pub const fn config(&self) -> &Config {
         &self.config
+    }
+
+    /// Returns this node's current metadata.
+    pub const fn metadata(&self) -> &Bytes {
+        self.membership.metadata()
     }
 
     /// Returns the other members, ordered by id.

@@ -129,6 +129,16 @@ struct State {
 impl EventQueue {
     pub(crate) fn push(&self, event: ClusterEvent) {
         let mut state = lock(&self.0);
+
+        // Metadata may change all the time, and must not displace other events.
+        if let ClusterEvent::MemberUpdated(member) = &event {
+            let is_outdated =
+                |unread: &_| matches!(unread, ClusterEvent::MemberUpdated(old) if old.id == member.id);
+            if let Some(place) = state.events.iter().rposition(is_outdated) {
+                state.events.remove(place);
+            }
+        }
+
         if state.events.len() == MAX_UNREAD {
             let dropped = state.events.pop_front();
             state.lost += 1;

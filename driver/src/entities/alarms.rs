@@ -257,7 +257,7 @@ impl<Q, R> Alarms<Q, R> {
             match next {
                 Next::Due(dispatch) => return dispatch,
                 Next::In(wait) => {
-                    cluster.within(wait.min(CLOCK_CHECK), changed).await;
+                    cluster.timeout(wait.min(CLOCK_CHECK), changed).await;
                 }
                 Next::Empty => changed.await,
             }
@@ -271,7 +271,7 @@ impl<Q, R> Alarms<Q, R> {
 
         // Release the slot after the timeout at the latest, because the instance may hang.
         let mut sending = pin!(self.send(&alarm));
-        let in_time = cluster.within(timeout, &mut sending).await;
+        let in_time = cluster.timeout(timeout, &mut sending).await;
         self.timetable().release(slot);
 
         let result = match in_time {

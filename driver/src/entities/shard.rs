@@ -393,7 +393,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
             self.mailboxes.return_waiting();
 
             if cluster
-                .within(owner.limits.stuck_after, resumed())
+                .timeout(owner.limits.stuck_after, resumed())
                 .await
                 .is_none()
             {

@@ -50,6 +50,7 @@ impl From<SendRefusal> for MessageError {
             SendRefusal::Topic { .. }
             | SendRefusal::Key { .. }
             | SendRefusal::TooLarge { .. }
+            | SendRefusal::MayNotCast
             | SendRefusal::SubscriptionForAll => Self::Invalid(refusal.to_string()),
         }
     }

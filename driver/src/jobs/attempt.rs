@@ -183,7 +183,7 @@ impl RunGuard {
         let output = {
             let work = pin!(work(self.lease()));
             match timeout {
-                Some(limit) => cluster.within(limit, self.run(work)).await,
+                Some(limit) => cluster.timeout(limit, self.run(work)).await,
                 None => Some(self.run(work).await),
             }
         };

@@ -153,7 +153,7 @@ impl ShardSet {
             let settles = (now < settles_at).then_some(settles_at);
             match next_change.into_iter().chain(settles).min() {
                 Some(at) => {
-                    self.cluster.within(at - now, changed).await;
+                    self.cluster.timeout(at - now, changed).await;
                 }
                 None => changed.await,
             }

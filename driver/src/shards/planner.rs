@@ -277,7 +277,7 @@ impl<'a> Planner<'a> {
                 Ok(())
             };
             let changed = first_of(names_changed, replicas_changed);
-            if let Some(result) = cluster.within(step, changed).await {
+            if let Some(result) = cluster.timeout(step, changed).await {
                 return result;
             }
 

@@ -3,10 +3,7 @@
 use super::joins::PendingJoins;
 use crate::log::EventLog;
 use crate::shared::{Shared, View};
-use quorate_core::{ClusterEvent, ConsensusProblem, Duration, Instant, Node, NotReady};
-
-/// Minimum time between two refreshes of the view's members, whose states change without an event.
-const COPY_INTERVAL: Duration = Duration::from_millis(500);
+use quorate_core::{ClusterEvent, ConsensusProblem, Instant, Node, NotReady};
 
 /// Keeps the handles' [`View`] up to date. It caches the values that it has published, and only writes those
 /// that change.
@@ -17,20 +14,18 @@ pub(crate) struct ViewUpdater {
     settled: bool,
     is_in_grace: bool,
     misconfigured: Option<NotReady>,
-    copied_at: Instant,
     joins: PendingJoins,
     log: EventLog,
 }
 
 impl ViewUpdater {
-    pub(crate) fn new(view: &View, now: Instant) -> Self {
+    pub(crate) fn new(view: &View) -> Self {
         Self {
             has_quorum: view.has_quorum,
             ready: view.ready,
             settled: view.settled,
             is_in_grace: view.is_in_grace,
             misconfigured: None,
-            copied_at: now,
             joins: PendingJoins::default(),
             log: EventLog::default(),
         }
@@ -68,16 +63,6 @@ impl ViewUpdater {
             .handle_timeout(now, |event| announce(&mut self.log, node, shared, &event));
         self.set_quorum(shared, node.has_quorum());
         self.set_readiness(node, shared, now, self.ready);
-
-        // Copy the members only if someone has read them since the last copy.
-        if now.saturating_since(self.copied_at) < COPY_INTERVAL {
-            return;
-        }
-        let was_read = shared.take_view_read();
-        if was_read {
-            self.copied_at = now;
-            shared.update(|view| view.members = node.members().map(|member| (member.id, member)).collect());
-        }
     }
 
     /// Publishes whether the cluster's current problem is the grace period.

@@ -218,7 +218,7 @@ impl<Q, R> Topic<Q, R> {
                 Some(found) => found,
                 None => {
                     // Box this large future, so that it does not inflate every request's future.
-                    let lookup = Box::pin(cluster.within(time_left(), route.find(cluster, tried, &look_up)));
+                    let lookup = Box::pin(cluster.timeout(time_left(), route.find(cluster, tried, &look_up)));
                     let Some(found) = lookup.await else {
                         return failure.explain_timeout(cluster);
                     };

@@ -95,6 +95,10 @@ impl Tuner<'_> {
         self.for_all("cluster_name", |config, random| {
             config.cluster_name = "c".repeat(random.choose(&[1, quorate_core::MAX_NAME]));
         });
+        // The first hosts and all programs have to deliver messages after the chaos.
+        if self.host.0 >= schedule.hosts && !schedule.program {
+            self.for_each("may_cast", |config, _| config.may_cast = false);
+        }
         self.for_each("segmentation_offload", |config, _| {
             config.segmentation_offload = false
         });

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use locks::LockUsers;
 use probe::Probe;
 use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Event, Instant, Message, MessageId, MessageKind, NewMessage,
-    NodeId, ReplyTo, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, MAX_METADATA, Message, MessageId, MessageKind,
+    NewMessage, NodeId, ReplyTo, Target,
 };
 use quorate_sim::lab::{Random, Workload};
 use quorate_sim::{App, Cx, Env};
@@ -29,6 +29,8 @@ const BURST_ONE_IN: u64 = 32;
 const BURST: usize = 50;
 /// One message in `TO_DEPARTED_ONE_IN` goes to the member that departed last, if there is one.
 const TO_DEPARTED_ONE_IN: u64 = 16;
+/// One message in `METADATA_ONE_IN` comes with new metadata.
+const METADATA_ONE_IN: u64 = 8;
 /// Bytes of a message in one fragment. Multiples of it fill the last fragment exactly, which is a special
 /// case.
 const FRAGMENT: u64 = 1_100;
@@ -152,7 +154,9 @@ impl Users {
             ..message
         };
 
-        self.attempt(cx, message);
+        if cx.node().config().may_cast {
+            self.attempt(cx, message);
+        }
         self.attempt(cx, request);
         self.run_due(cx);
     }
@@ -293,7 +297,18 @@ impl Users {
         }
     }
 
+    fn change_metadata(&mut self, cx: &mut Cx<'_>) {
+        let size = cx.random() as usize % (MAX_METADATA + 1);
+        let metadata = self.payload(cx, size);
+        let result = cx.node_mut(|node, now| node.set_metadata(now, metadata));
+        assert_eq!(result, Ok(()));
+    }
+
     fn send_random(&mut self, cx: &mut Cx<'_>, traffic: Traffic) {
+        if cx.random().is_multiple_of(METADATA_ONE_IN) {
+            self.change_metadata(cx);
+        }
+
         let Some(to) = self.draw_target(cx) else {
             return;
         };

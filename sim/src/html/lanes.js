@@ -1,7 +1,7 @@
 // Lanes: the processes of each host, the correctness of their views, and their events.
 
 /** What is most worth a sign, where there is room for one only. */
-const CLASS_RANK = ["process", "trouble", "quorum", "left", "joined", "fault", "failure", "message", "outcome"];
+const CLASS_RANK = ["note", "process", "trouble", "quorum", "left", "joined", "fault", "failure", "message", "outcome"];
 const classRank = run.classes.map((name) => CLASS_RANK.indexOf(name));
 /** From this rank on, events are routine. They get labels only where a lane has few events in sight. */
 const COMMON = CLASS_RANK.indexOf("failure");

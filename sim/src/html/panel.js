@@ -126,7 +126,7 @@ function showViews(t) {
     return there.length ? there.map((lock) => `${lock.text} (${lock.who})`).join("; ") : "none";
   };
   const held = run.locks.length ? [`Locks held: ${had(true)}`] : [];
-  if (run.locks.length) held.push(`Locks as leaders see them: ${had(false)}`);
+  if (run.locks.length) held.push(`Locks as coordinators see them: ${had(false)}`);
   const going = faults.filter((fault) => covers(fault, t)).map((fault) => fault.text);
   const key = "● lists  ◐ suspects  ○ misses  ✝ lists a dead one";
   $("views").replaceChildren(table, make("p", "", wide ? "" : key), ...held.map((text) => make("p", "", text)), make("p", "", going.length ? `Faults: ${going.join("; ")}` : "No fault."));

@@ -1,7 +1,7 @@
 //! The environment of a program: time, tasks, random numbers and access to the simulator.
 
 use super::clock::HostClock;
-use super::hub::{Hub, TOKIO, Turn, Wakeup, lock};
+use super::hub::{Hub, Note, POKE, TOKIO, Turn, Wakeup, lock};
 use super::panics;
 use super::runtime::Runtime;
 use super::tasks::{NewTask, Panic, Spawned, Tokio};
@@ -225,6 +225,21 @@ impl Env {
         }
     }
 
+    /// Returns whether the chaos is over: all faults have ended, and no more will come. Stop your load then, so
+    /// that the final check finds the service at rest. In a [`Sim`](crate::Sim), the first `heal` ends the chaos.
+    pub fn has_chaos_ended(&self) -> bool {
+        self.inner.hub.chaos.is_closed()
+    }
+
+    /// Waits until [the chaos is over](Self::has_chaos_ended).
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn chaos_ended(&self) {
+        // The semaphore has no permits, so this returns only once it is closed.
+        let _ = self.inner.hub.chaos.acquire().await;
+    }
+
     pub(crate) fn handles_stop(&self) -> bool {
         self.inner.handles_stop.load(Ordering::Relaxed)
     }
@@ -239,14 +254,14 @@ impl Env {
 
     /// Creates the process's tokio runtime and the waker for its turns, and queues the first turn.
     pub(super) fn new_runtime(&self) -> Tokio {
+        let owner = self.process();
         let hub = Arc::clone(&self.inner.hub);
         let on_thread = move || hub.report(|reports| reports.started_thread = true);
-        let runtime = Runtime::new(self.now(), self.random(), on_thread);
+        let hub = Arc::clone(&self.inner.hub);
+        let on_poke = move || hub.push(Turn { owner, task: POKE });
+        let runtime = Runtime::new(self.now(), self.random(), on_thread, on_poke);
 
-        let turn = Turn {
-            owner: self.process(),
-            task: TOKIO,
-        };
+        let turn = Turn { owner, task: TOKIO };
         let wakeup = Wakeup::queued(turn, &self.inner.hub);
         Tokio { runtime, wakeup }
     }
@@ -271,7 +286,8 @@ impl Env {
         self.inner.clock.now()
     }
 
-    /// Returns the true time, for a test's bookkeeping. A real program cannot know it.
+    /// Returns the true time since the start of the run, as the schedule and the page count it. This is for a test's
+    /// bookkeeping, because a real program cannot know it.
     pub fn true_time(&self) -> Instant {
         self.inner.clock.true_time()
     }
@@ -287,6 +303,15 @@ impl Env {
         self.inner.hub.report(|reports| {
             reports.failure.get_or_insert(message);
         });
+    }
+
+    /// Puts an event of your own on this process's lane of the page that shows a failed run. It does not affect the run.
+    pub fn note(&self, text: impl Into<String>) {
+        let note = Note {
+            node: self.process(),
+            text: text.into(),
+        };
+        self.inner.hub.report(|reports| reports.notes.push(note));
     }
 
     /// Counts one occurrence of a rare situation. See [`Sim::coverage`](crate::Sim::coverage).

@@ -11,11 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Wake;
 use std::thread::{self, ThreadId};
+use tokio::sync::Semaphore;
 
 /// The task number of a process's driver.
 pub(crate) const DRIVER: u64 = 0;
 /// The task number that stands for all tasks in a process's tokio runtime.
 pub(crate) const TOKIO: u64 = u64::MAX;
+/// The task number of a turn that polls nothing. It reports that something outside a tokio runtime has made it due.
+pub(crate) const POKE: u64 = u64::MAX - 1;
 
 /// A task to be polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,11 +53,20 @@ impl RunQueue {
     }
 }
 
+/// A user's event for the page.
+#[derive(Debug)]
+pub(crate) struct Note {
+    pub(crate) node: Option<NodeIndex>,
+    pub(crate) text: String,
+}
+
 /// What tasks have reported since the simulator last checked.
 #[derive(Debug, Default)]
 pub(crate) struct TaskReports {
     pub(crate) failure: Option<String>,
     pub(crate) covered: BTreeMap<&'static str, u64>,
+    /// The calls to `Env::note`.
+    pub(crate) notes: Vec<Note>,
     /// Whether tokio has started a thread for blocking work.
     pub(crate) started_thread: bool,
 }
@@ -66,6 +78,8 @@ pub(crate) struct Hub {
     simulation_thread: ThreadId,
     /// Whether a task was woken from another thread.
     woken_by_other_thread: AtomicBool,
+    /// A semaphore without permits, which the end of the chaos closes.
+    pub(crate) chaos: Semaphore,
     turns: Mutex<RunQueue>,
     reports: Mutex<TaskReports>,
     requests: Mutex<VecDeque<Request>>,
@@ -93,6 +107,7 @@ impl Hub {
             shared: Arc::downgrade(shared),
             simulation_thread: thread::current().id(),
             woken_by_other_thread: AtomicBool::new(false),
+            chaos: Semaphore::new(0),
             turns: Mutex::new(turns),
             reports: Mutex::default(),
             requests: Mutex::default(),

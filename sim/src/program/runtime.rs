@@ -1,126 +1,39 @@
 //! The tokio runtime of a process.
 //!
-//! The runtime has a paused clock and runs only inside [`Runtime::run`], which first sets that clock to the
-//! host's. As a result, tokio's tasks and timers follow the host's pauses and drift. tokio does not reveal
-//! when its next timer is due, so the simulator runs the runtime every millisecond, which is the resolution
-//! of tokio's timers.
+//! The runtime has a paused clock and runs only inside `Runtime::run`, which first sets that clock to the host's. As
+//! a result, tokio's tasks and timers follow the host's pauses and drift.
+//!
+//! Both implementations have these methods. All times are on the host's clock.
+//!
+//! - `new` takes two callbacks. `on_thread` runs before a thread for blocking work starts. `on_poke` may run when
+//!   something outside the runtime has changed `due`.
+//! - `run` fires the timers that are due, and calls `act` inside the runtime. It then polls tasks until all are idle, or
+//!   about [`TURNS`](super::tasks::TURNS) times, and returns the number of polls.
+//! - `due` returns when the runtime has to run next, and `is_busy` whether the last run has left tasks in the queue.
+//! - `enter` makes the runtime the current one, for `Drop` code. `end` drops all tasks, and waits for no thread.
 
-use super::tasks::TURNS;
-use quorate_core::{Duration, Instant};
-use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::task::{Poll, Waker};
-use tokio::runtime::{Builder, EnterGuard, RuntimeMetrics};
-use tokio::task::yield_now;
-use tokio::time;
+#[cfg(quorate_skip_time)]
+mod skipping;
+#[cfg(not(quorate_skip_time))]
+mod ticking;
 
-pub(crate) struct Runtime {
-    tokio: tokio::runtime::Runtime,
-    metrics: RuntimeMetrics,
-    /// The start of the process, on the host's clock.
-    started: Instant,
-    /// The start of the process, on tokio's clock.
-    origin: time::Instant,
-    /// The next instant at which a timer can be due, on the host's clock.
-    next_tick: Instant,
-    marker: Arc<Marker>,
-    /// Whether the last run has left tasks in the queue.
-    is_busy: bool,
-}
+#[cfg(quorate_skip_time)]
+pub(crate) use skipping::Runtime;
+#[cfg(not(quorate_skip_time))]
+pub(crate) use ticking::Runtime;
+use tokio::runtime::Builder;
 
-impl Runtime {
-    /// Creates a runtime at `now` on the host's clock. It calls `on_thread` before it starts a thread for
-    /// blocking work.
-    pub(crate) fn new(now: Instant, seed: u64, on_thread: impl Fn() + Send + Sync + 'static) -> Self {
-        let mut builder = Builder::new_current_thread();
-        builder.enable_time().start_paused(true);
+#[cfg(all(quorate_skip_time, not(tokio_unstable)))]
+compile_error!("`--cfg quorate_skip_time` needs `--cfg tokio_unstable`");
 
-        // Each `yield_now` in `run` then polls exactly one task, and tasks that were woken from outside come
-        // first.
-        builder.event_interval(1).global_queue_interval(1);
+fn builder(seed: u64) -> Builder {
+    let mut builder = Builder::new_current_thread();
+    builder.enable_time().start_paused(true);
 
-        // Unlike `on_thread_start`, this function runs in the task that causes the thread.
-        builder.thread_name_fn(move || {
-            on_thread();
-            "blocking".to_owned()
-        });
-        set_seed(&mut builder, seed);
-
-        let tokio = builder.build().expect("a runtime without I/O needs no resources");
-        let origin = {
-            let _entered = tokio.enter();
-            time::Instant::now()
-        };
-
-        Self {
-            metrics: tokio.metrics(),
-            started: now,
-            origin,
-            next_tick: now,
-            marker: Marker::spawn(&tokio),
-            is_busy: false,
-            tokio,
-        }
-    }
-
-    /// Fires the timers that are due at `now` on the host's clock, and calls `act` inside the runtime. Then
-    /// polls tasks until all of them are idle, or about [`TURNS`] times. Returns the number of polls.
-    pub(crate) fn run(&mut self, now: Instant, act: &mut dyn FnMut()) -> u32 {
-        let age = now.saturating_since(self.started);
-        self.next_tick = self.started + Duration::from_millis(age.as_millis() as u64 + 1);
-
-        // `advance` yields once, which polls a task if one is queued.
-        let mut polls = u32::from(self.has_work());
-        let is_busy = self.tokio.block_on(async {
-            time::advance((self.origin + age).saturating_duration_since(time::Instant::now())).await;
-            act();
-
-            // Each yield polls one task. If that was not the marker, it was one of the program's. The queue
-            // is empty once the marker runs immediately after being queued.
-            while polls < TURNS {
-                let was_last = self.marker.enqueue();
-                yield_now().await;
-                if self.marker.is_queued() {
-                    polls += 1;
-                } else if was_last {
-                    return false;
-                }
-            }
-            true
-        });
-
-        self.is_busy = is_busy;
-        polls
-    }
-
-    /// Returns when the runtime has to run next, on the host's clock.
-    pub(crate) fn due(&self) -> Instant {
-        if self.has_work() {
-            self.started
-        } else {
-            self.next_tick
-        }
-    }
-
-    /// Returns whether the last run ended before all tasks were idle.
-    pub(crate) const fn is_busy(&self) -> bool {
-        self.is_busy
-    }
-
-    fn has_work(&self) -> bool {
-        self.is_busy || self.metrics.global_queue_depth() > 0
-    }
-
-    /// Makes this runtime the current one, for `Drop` code that uses tokio.
-    pub(crate) fn enter(&self) -> EnterGuard<'_> {
-        self.tokio.enter()
-    }
-
-    /// Drops all tasks, and does not wait for threads.
-    pub(crate) fn end(self) {
-        self.tokio.shutdown_background();
-    }
+    // Tasks that were woken from outside come first.
+    builder.global_queue_interval(1);
+    set_seed(&mut builder, seed);
+    builder
 }
 
 /// Seeds the random choices of `select!` and `watch`.
@@ -132,40 +45,3 @@ fn set_seed(builder: &mut Builder, seed: u64) {
 /// tokio's stable API cannot set a seed.
 #[cfg(not(tokio_unstable))]
 const fn set_seed(_: &mut Builder, _: u64) {}
-
-/// A no-op task that reveals whether the runtime's queue is empty. It joins the back of the queue, so if it
-/// is the next task to run, no other task was waiting for its turn.
-struct Marker {
-    waker: OnceLock<Waker>,
-    is_queued: AtomicBool,
-}
-
-impl Marker {
-    fn spawn(runtime: &tokio::runtime::Runtime) -> Arc<Self> {
-        let marker = Arc::new(Self {
-            waker: OnceLock::new(),
-            is_queued: AtomicBool::new(true),
-        });
-
-        let task = Arc::clone(&marker);
-        runtime.spawn(poll_fn(move |cx| {
-            task.waker.get_or_init(|| cx.waker().clone());
-            task.is_queued.store(false, Ordering::Relaxed);
-            Poll::<()>::Pending
-        }));
-        marker
-    }
-
-    /// Adds the task to the end of the queue. Returns `false` if it is in the queue already.
-    fn enqueue(&self) -> bool {
-        let was_queued = self.is_queued.swap(true, Ordering::Relaxed);
-        if let Some(waker) = self.waker.get() {
-            waker.wake_by_ref();
-        }
-        !was_queued
-    }
-
-    fn is_queued(&self) -> bool {
-        self.is_queued.load(Ordering::Relaxed)
-    }
-}

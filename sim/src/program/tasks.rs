@@ -108,14 +108,14 @@ impl Tasks {
         if tokio.wakeup.is_queued() {
             return None;
         }
-        Some(tokio.runtime.due())
+        tokio.runtime.due()
     }
 
     /// Wakes all tasks that are due at `now` on the host's clock.
     pub(crate) fn fire(&self, now: Instant) {
         self.env.fire();
         if let Some(Tokio { runtime, wakeup }) = &self.tokio
-            && runtime.due() <= now
+            && runtime.due().is_some_and(|due| due <= now)
         {
             wakeup.wake_by_ref();
         }

@@ -306,11 +306,12 @@ pub(crate) enum Class {
     Failure,
     Trouble,
     Fault,
+    Note,
 }
 
 impl Class {
     /// Names in the order of declaration.
-    pub(crate) const NAMES: [&'static str; 9] = [
-        "process", "joined", "left", "quorum", "message", "outcome", "failure", "trouble", "fault",
+    pub(crate) const NAMES: [&'static str; 10] = [
+        "process", "joined", "left", "quorum", "message", "outcome", "failure", "trouble", "fault", "note",
     ];
 }

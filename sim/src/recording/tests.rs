@@ -1,7 +1,7 @@
 use super::*;
 use crate::observe::Command;
 use crate::sim::Sim;
-use crate::{Corruption, FaultKind, Host, HostSet, config};
+use crate::{Corruption, Cx, FaultKind, Host, HostSet, config};
 use bytes::Bytes;
 use quorate_core::Target;
 
@@ -327,10 +327,10 @@ fn texts_are_short_and_name_processes() {
     sim.run_for(secs(1));
 
     let find = |label: &str| recording(&sim).traffic.iter().find(|item| item.label == label);
-    let sent = find("send to 1a").expect("the command was seen");
+    let sent = find(&format!("send {:?} to 1a", Cx::TOPIC)).expect("the command was seen");
     assert!(sent.detail.contains("100000 bytes \"\\xff"), "{}", sent.detail);
     assert!(find("reply from 1a").is_some_and(|item| item.class == Class::Outcome));
-    assert!(find("message from 0a").is_some_and(|item| item.node == Some(b)));
+    assert!(find(&format!("message {:?} from 0a", Cx::TOPIC)).is_some_and(|item| item.node == Some(b)));
     assert!(recording(&sim).events.iter().all(|item| item.detail.len() <= 410));
 
     let long = text::short("é".repeat(1_000));
@@ -342,7 +342,10 @@ fn texts_are_short_and_name_processes() {
         result: Err(quorate_core::SendRefusal::Leaving),
     };
     let Description { class, label, .. } = text::command(&all, |_| unreachable!("all have no name"));
-    assert_eq!((class, label.as_str()), (Class::Failure, "send to all: refused"));
+    assert_eq!(
+        (class, label.as_str()),
+        (Class::Failure, r#"send "t" to all: refused"#)
+    );
 
     assert_eq!(text::label(Host(3), 25), "3z");
     assert_eq!(text::label(Host(3), 26), "3.27");

@@ -4,6 +4,7 @@ use super::faults::Agenda;
 use super::witness::{WITNESS, Witness};
 use super::{Purpose, Sim, stream};
 use crate::app::{App, Recorder, Reports};
+use crate::clock::{Clock, WALL_ORIGIN};
 use crate::dns::{CLUSTER, Dns};
 use crate::fault::{FaultKind, Host, zone_name};
 use crate::network::{Link, Network, RandomStreams, below};
@@ -13,7 +14,7 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::trace::TraceHash;
 use crate::world::{START, World, home_of};
-use quorate_core::{Config, Duration, Instant, Locks, MAX_METADATA, MAX_NAME, Role};
+use quorate_core::{Config, Duration, Instant, Locks, MAX_METADATA, MAX_NAME, Role, WallTime};
 use quorate_driver::Cluster;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
@@ -27,6 +28,8 @@ const RECORDED: usize = 2_000;
 const SMALL_MESSAGE: usize = 64 << 10;
 
 type Adjust = Box<dyn Fn(Host, Config) -> Config>;
+/// Changes the config of one process, given its host and [attempt](Env::attempt).
+pub(crate) type AdjustProcess = Arc<dyn Fn(Host, u32, Config) -> Config + Send + Sync>;
 
 /// Configures a [`Sim`]. The defaults are seed 0, no hosts, a quiet network, no faults, and a panic on any
 /// violation.
@@ -35,6 +38,8 @@ pub struct Builder {
     schedule: Schedule,
     link: Link,
     adjust: Adjust,
+    adjust_process: AdjustProcess,
+    wall_origin: WallTime,
     pub(super) observers: Vec<Box<dyn Observer>>,
     collect: bool,
     program: Option<Program>,
@@ -48,6 +53,8 @@ impl Default for Builder {
             schedule: Schedule::calm(0, 0),
             link: Link::default(),
             adjust: Box::new(|_, config| config),
+            adjust_process: Arc::new(|_, _, config| config),
+            wall_origin: WALL_ORIGIN,
             observers: Vec::new(),
             collect: false,
             program: None,
@@ -93,6 +100,17 @@ impl Builder {
         self
     }
 
+    pub(crate) fn process_config(mut self, adjust: AdjustProcess) -> Self {
+        self.adjust_process = adjust;
+        self
+    }
+
+    /// Sets what the wall clocks show when the run begins.
+    pub(crate) const fn wall_origin(mut self, origin: WallTime) -> Self {
+        self.wall_origin = origin;
+        self
+    }
+
     /// Sets the baseline network conditions, which apply unless a fault overrides them.
     pub const fn link(mut self, link: Link) -> Self {
         self.link = link;
@@ -116,7 +134,8 @@ impl Builder {
     }
 
     /// Sets whether each process that runs a program has a tokio runtime, as in
-    /// [`simulate`](crate::simulate). Defaults to `false`, because such a process wakes up every millisecond.
+    /// [`simulate`](crate::simulate). Defaults to `false`, because such a process wakes up every millisecond,
+    /// unless the build has `--cfg quorate_skip_time`.
     pub const fn tokio(mut self, has_tokio: bool) -> Self {
         self.has_tokio = has_tokio;
         self
@@ -146,6 +165,8 @@ impl Builder {
             mut schedule,
             link,
             adjust,
+            adjust_process,
+            wall_origin,
             observers,
             collect,
             program,
@@ -170,7 +191,7 @@ impl Builder {
 
         let mut sim = Sim {
             seed,
-            world: World::new(),
+            world: World::new(Clock::new(wall_origin)),
             network,
             dns: Dns::new(stream(seed, Purpose::Dns as u64)),
             witness: Witness::new(stream(seed, Purpose::Witness as u64)),
@@ -202,6 +223,8 @@ impl Builder {
             external_busy_until: Instant::ZERO,
             has_tokio,
             stop_timeout,
+            adjust_process,
+            jobs: None,
             _shared: shared,
         };
 

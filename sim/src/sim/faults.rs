@@ -302,6 +302,7 @@ impl<A: App> Sim<A> {
 
         self.agenda.aimed.clear();
         self.hub.set_next_pause(None);
+        self.hub.chaos.close();
         self.agenda.actions.retain(|_, action| !action.is_fault());
         self.agenda.update_next();
 

@@ -73,7 +73,9 @@ impl<A: App> Sim<A> {
     /// Adds a host without a process.
     pub(super) fn add_host(&mut self, config: Config) -> Host {
         let host = Host(self.world.hosts.len());
-        self.world.hosts.push(HostState::default());
+        let mut state = HostState::default();
+        state.set_clock(|clock| *clock = self.world.true_clock);
+        self.world.hosts.push(state);
         self.dns.set(&name_of(host), &[home_of(host)]);
         self.world.homes.push(None);
         self.configs.push(config);
@@ -121,7 +123,6 @@ impl<A: App> Sim<A> {
         // The previous process's tasks can outlive its node, so end them first.
         self.end_orphaned_tasks(host);
 
-        let config = self.configs[host.0].clone();
         let mut addr = home_of(host);
         if self.has_pods {
             addr.set_ip(self.unused_addr().ip());
@@ -134,6 +135,8 @@ impl<A: App> Sim<A> {
         let mut seed = [0; 32];
         stream(self.seed, number).fill_bytes(&mut seed);
 
+        let config = self.configs[host.0].clone();
+        let config = (self.adjust_process)(host, host_state.starts, config);
         let local = host_state.clock.read(self.world.now);
         let wall = host_state.clock.wall(self.world.now);
         StartParams {

@@ -6,10 +6,10 @@ use crate::app::App;
 use crate::dns::Resolution;
 use crate::fault::Host;
 use crate::network::InFlight;
-use crate::observe::SimEvent;
+use crate::observe::{SimEvent, THREADS};
 use crate::program::{
-    self, DRIVER, Env, NewTask, ProcessInfo, Program, Request, SimIo, Spawned, StartRequest, TOKIO, TURNS,
-    Tasks, Turn, Wakeup,
+    self, DRIVER, Env, NewTask, Note, POKE, ProcessInfo, Program, Request, SimIo, Spawned, StartRequest,
+    TOKIO, TURNS, Tasks, Turn, Wakeup,
 };
 use crate::report::panic_message;
 use crate::schedule::Crypto;
@@ -163,6 +163,12 @@ impl<A: App> Sim<A> {
 
     /// Polls a task, unless its process is paused or busy.
     pub(super) fn take_turn(&mut self, turn: Turn) {
+        if turn.task == POKE
+            && let Some(index) = turn.owner
+        {
+            self.rearm(index);
+            return;
+        }
         if self.postpone(turn) {
             return;
         }
@@ -208,7 +214,7 @@ impl<A: App> Sim<A> {
             && outcome.panic.is_none()
             && let Some(index) = turn.owner
         {
-            // No timer was due in this millisecond.
+            // No timer was due.
             self.rearm(index);
             return;
         }
@@ -321,10 +327,13 @@ impl<A: App> Sim<A> {
         if reports.started_thread {
             let message = "a task started a thread through `spawn_blocking`, `tokio::fs` or a DNS lookup; \
                            threads are not simulated, so replace that call in the test";
-            self.report_violation("determinism", message.to_owned());
+            self.report_violation(THREADS, message.to_owned());
         }
         self.check_threads();
 
+        for Note { node, text } in reports.notes {
+            self.notify(&SimEvent::Note { node, text: &text });
+        }
         for (name, times) in reports.covered {
             self.trace.bytes(name.as_bytes());
             self.trace.number(times);
@@ -351,10 +360,12 @@ impl<A: App> Sim<A> {
     }
 
     /// Reports a violation if another thread has woken a task.
-    fn check_threads(&mut self) {
+    pub(crate) fn check_threads(&mut self) {
         if self.hub.was_woken_by_other_thread() {
-            let message = "a task was woken from another thread, but threads are not simulated";
-            self.report_violation("determinism", message.to_owned());
+            let message = "a task was woken from another thread, but threads and real timers are not simulated. Replace \
+                           `smol::Timer` with `Cluster::sleep` or `Cluster::timeout`, `smol::spawn` with a \
+                           `smol::LocalExecutor`, and `smol::unblock` or `std::thread` with a fake";
+            self.report_violation(THREADS, message.to_owned());
         }
     }
 

@@ -138,6 +138,9 @@ impl<A: App> Sim<A> {
                     let now = self.world.now;
                     self.world.processes[node.0].leaving.get_or_insert(now);
                 }
+                if let Some(jobs) = &mut self.jobs {
+                    jobs.on_command(node, command);
+                }
                 self.notify(&SimEvent::Command { node, command });
             }
             Entry::Woke(late) => self.report_wake(node, *late),

@@ -3,7 +3,7 @@
 use crate::check;
 use crate::fault::Fault;
 use crate::html;
-use crate::observe::Violation;
+use crate::observe::{THREADS, Violation};
 use crate::recording::Recording;
 use crate::schedule::Schedule;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// What went wrong when `schedule` ran. The source is `program`, `finally`, `determinism` or `panic`.
+    /// What went wrong when `schedule` ran. The source is `program`, `finally`, `determinism`, `threads` or
+    /// `panic`.
     pub violation: Violation,
     /// The shortest schedule found that fails in the same way. It has the run's seed.
     pub schedule: Schedule,
@@ -49,6 +50,11 @@ impl Failure {
             repeats: false,
             command: check::command(),
         })
+    }
+
+    /// Returns whether the service has left the simulation. The faults have no part in that, and no run would repeat it.
+    pub(super) fn is_about_threads(&self) -> bool {
+        self.violation.source == THREADS
     }
 
     /// Writes the HTML page and the schedule, and stores the result in `page`.
@@ -105,7 +111,12 @@ fn directory() -> PathBuf {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Schedule { seed, hosts, .. } = &self.schedule;
-        writeln!(f, "seed {seed:#x}: {}\n", self.violation)?;
+        write!(f, "seed {seed:#x}: {}", self.violation)?;
+        if self.is_about_threads() {
+            return Ok(());
+        }
+
+        writeln!(f, "\n")?;
         writeln!(f, "initial replicas: {hosts}")?;
         writeln!(f, "faults: {}", self.faults.len())?;
         for fault in &self.faults {

@@ -6,6 +6,7 @@ use crate::app::Idle;
 use crate::check::{announce, with_progress};
 use crate::dns::CLUSTER;
 use crate::fault::Fault;
+use crate::job_runs::JobRuns;
 use crate::observe::{Observer, Violation};
 use crate::program::{Env, Program, quietly};
 use crate::recording::Recording;
@@ -14,9 +15,11 @@ use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, min_hosts, shrink};
 use crate::sim::{Builder, Sim};
 use crate::twice;
-use quorate_core::{Config, Duration, Security};
+use quorate_core::{Config, Duration, Security, WallTime};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Maximum number of runs in the search for a short schedule.
@@ -60,6 +63,7 @@ pub(super) struct Trial {
     report: Report,
     faults: Vec<Fault>,
     granting: Duration,
+    jobs: BTreeMap<String, u64>,
     /// How a second run of the seed differed.
     difference: Option<String>,
 }
@@ -72,6 +76,8 @@ struct Run {
     faults: Vec<Fault>,
     /// See [`Summary::granting`].
     granting: Duration,
+    /// See [`Summary::jobs`].
+    jobs: BTreeMap<String, u64>,
 }
 
 impl Service<'_> {
@@ -83,6 +89,7 @@ impl Service<'_> {
             report: run.report,
             faults: run.faults,
             granting: run.granting,
+            jobs: run.jobs,
             difference,
         }
     }
@@ -102,17 +109,21 @@ impl Service<'_> {
                 report,
                 faults,
                 granting,
+                jobs,
                 difference,
             } = trial;
             let seed = schedule.seed;
+            if let Some(violation) = report.violation {
+                let failure = Failure::new(violation, schedule, faults);
+                if failure.is_about_threads() {
+                    return Err(failure);
+                }
+                return Err(self.explain(failure, report.trace_hash, shrinks));
+            }
+
             if !has_warned_of_timers && let Some(warning) = real_timers::warning() {
                 announce(&format!("warning: {warning}"));
                 has_warned_of_timers = true;
-            }
-
-            if let Some(violation) = report.violation {
-                let failure = Failure::new(violation, schedule, faults);
-                return Err(self.explain(failure, report.trace_hash, shrinks));
             }
 
             if let Some(message) = difference {
@@ -140,6 +151,9 @@ impl Service<'_> {
             for (name, count) in report.coverage {
                 *summary.coverage.entry(name).or_default() += count;
             }
+            for (key, runs) in jobs {
+                *summary.jobs.entry(key).or_default() += runs;
+            }
         }
         Ok(summary)
     }
@@ -162,8 +176,11 @@ impl Service<'_> {
     fn run(&self, schedule: &Schedule, observers: Vec<Box<dyn Observer>>) -> Run {
         let config = self.settings.config.clone();
         let program = Rc::clone(self.program);
+        let origin = WallTime::from_unix_micros(self.settings.since_epoch().as_micros() as u64);
         let build = |builder: Builder| {
             builder
+                .wall_origin(origin)
+                .process_config(Arc::clone(&self.settings.adjust_process))
                 .config(move |host, scheduled| replica_config(&config, host.0, scheduled.zone))
                 .program(move |cluster, env| program(cluster, env))
                 .tokio(true)
@@ -174,6 +191,8 @@ impl Service<'_> {
         let mut faults = Vec::new();
         let mut granting = Duration::ZERO;
         let (report, sim) = drive(schedule, observers, build, |sim| {
+            sim.jobs = Some(JobRuns::default());
+
             // A panic in a node must not lose the list of faults.
             let chaos = catch_unwind(AssertUnwindSafe(|| run_chaos(sim, schedule)));
             faults = sim.begun_faults().to_vec();
@@ -182,6 +201,7 @@ impl Service<'_> {
             self.recover_and_check(sim);
             None
         });
+        let jobs = sim.jobs.as_ref().map(JobRuns::counts).unwrap_or_default();
         let observers = sim.into_observers();
 
         // The end of the chaos cuts short any fault that struck late.
@@ -193,6 +213,7 @@ impl Service<'_> {
             observers,
             faults,
             granting,
+            jobs,
         }
     }
 
@@ -211,6 +232,7 @@ impl Service<'_> {
         sim.heal();
         run_until_recovered(sim, config, *stop_timeout);
         sim.run_for(calm.unwrap_or_else(|| lock_bound(config) + SETTLING));
+        self.settings.real_timers.await_first(sim);
 
         if sim.violations().is_empty()
             && let Some(message) = sim.check_outside(self.check)

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time::sleep;
 
 /// Returns a config of a real service, without a setting for locks.
@@ -248,7 +248,7 @@ fn replace<F: Future<Output = ()> + 'static>(program: fn(Cluster, Env) -> F) -> 
 
     impl Lifetime {
         fn note(&self) {
-            let tenths = self.0.true_time().as_nanos() / 100_000_000 - 10;
+            let tenths = self.0.true_time().as_nanos() / 100_000_000;
             self.0.shared::<Lifetimes>().0.lock().unwrap().push(tenths);
         }
     }
@@ -305,7 +305,7 @@ fn process_is_replaced_when_program_returns_after_stop_signal() {
     let times = replace(|cluster, env| async move {
         env.stop_requested().await;
         cluster.shutdown().await;
-        let stopped = env.true_time().saturating_since(Instant::from_millis(6_000));
+        let stopped = env.true_time().saturating_since(Instant::from_millis(5_000));
         env.sleep(secs(10) - stopped).await;
     });
     assert_eq!(times, [150, 151]);
@@ -501,4 +501,84 @@ fn parallel_seeds_report_the_first_failure() {
         .try_finally(|_| Err("always"))
         .unwrap_err();
     assert_eq!(failure.schedule.seed, 5);
+}
+
+#[test]
+fn start_time_lets_a_nightly_job_run_and_summary_counts_its_runs() {
+    let midnight = UNIX_EPOCH + Duration::from_hours(24 * 21_000);
+
+    for (lead, runs) in [(secs(20), 1), (secs(3_600), 0)] {
+        let summary = with_faults(service().locks(Locks::cluster_size(3)), "hosts 3\nchaos 30s")
+            .start_time(midnight - lead)
+            .run(async |cluster, _| {
+                let job = cluster.job("nightly").every(Duration::from_hours(24));
+                job.run(async |_, _| Ok::<_, String>(())).await
+            })
+            .finally(|_| ());
+
+        assert_eq!(summary.jobs["nightly"], runs);
+        assert!(
+            summary
+                .to_string()
+                .ends_with(&format!("job \"nightly\": {runs} runs"))
+        );
+    }
+}
+
+#[test]
+fn program_learns_when_chaos_ends_by_the_time_of_the_schedule() {
+    let summary = with_faults(service(), "hosts 2\nchaos 7s")
+        .run(async |_cluster, env| {
+            assert!(!env.has_chaos_ended());
+            env.chaos_ended().await;
+            assert!(env.has_chaos_ended());
+            assert_eq!(env.true_time(), Instant::ZERO + secs(7));
+            env.cover("calm");
+            pending::<()>().await;
+        })
+        .finally(|_| ());
+    assert_eq!(summary.coverage["calm"], 2);
+}
+
+#[test]
+fn each_process_can_have_its_own_config() {
+    type Seen = Mutex<BTreeSet<Vec<u8>>>;
+
+    with_faults(service(), "hosts 2\nchaos 5s\n1s +1s crash host=1")
+        .process_config(|host, attempt, config| config.metadata([host.0 as u8, attempt as u8]))
+        .run(async |cluster, env| {
+            env.shared::<Seen>()
+                .lock()
+                .unwrap()
+                .insert(cluster.metadata().into());
+            pending::<()>().await;
+        })
+        .finally(|env| {
+            assert!(
+                env.shared::<Seen>()
+                    .lock()
+                    .unwrap()
+                    .iter()
+                    .eq(&[[0, 1], [1, 1], [1, 2]])
+            )
+        });
+}
+
+#[test]
+fn page_shows_notes_and_topics() {
+    let failure = with_faults(service(), "hosts 1\nchaos 1s")
+        .run(async |cluster, env| {
+            env.note("loaded the route table");
+            let _ = cluster
+                .byte_topic("routes")
+                .request(cluster.id(), &"".into())
+                .await;
+            env.fail("on purpose");
+        })
+        .try_finally(|_| ())
+        .unwrap_err();
+
+    let page = std::fs::read_to_string(failure.page.unwrap()).unwrap();
+    assert!(page.contains("loaded the route table"));
+    assert!(page.contains(r#"request \"routes\" to 0a"#));
 }

@@ -257,7 +257,7 @@ fn endless_task_is_reported() {
 #[test]
 fn blocking_task_is_reported() {
     let text = violation(start(|_, _| async { spawn_blocking(|| ()).await.unwrap() }));
-    assert!(text.starts_with("determinism: a task started a thread"), "{text}");
+    assert!(text.starts_with("threads: a task started a thread"), "{text}");
 }
 
 #[test]

@@ -136,6 +136,8 @@ pub(crate) struct Member {
     pub(crate) addr: Option<SocketAddr>,
     pub(crate) role: String,
     pub(crate) state: String,
+    pub(crate) leaving: bool,
+    pub(crate) metadata: Text,
     #[serde(default)]
     pub(crate) version: Text,
     pub(crate) voter: bool,

@@ -104,7 +104,7 @@ impl LoneNode {
 fn join(n: u8) -> Vec<u8> {
     let mut body = vec![0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1];
     (addr(n), addr(1)).put(&mut body);
-    body.extend_from_slice(&[0, 0, 0, 0]);
+    body.extend_from_slice(&[0, 0, 0, 0, 0]);
     body
 }
 
@@ -116,7 +116,7 @@ fn record(id: NodeId, n: u8, state: State) -> Record {
         state,
         role: Role::Observer,
         version: 1,
-        flags: Flags::NONE,
+        flags: Flags::quiet_if(false),
         details: DetailsVersion(1),
         accuser: NodeId::MIN,
         age: 0,

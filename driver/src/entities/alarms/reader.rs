@@ -191,7 +191,7 @@ where
             sleep(cluster, pause).await;
 
             let rest_of_interval = (began + INTERVAL).saturating_since(cluster.instant());
-            cluster.within(rest_of_interval, new_shard).await;
+            cluster.timeout(rest_of_interval, new_shard).await;
         }
     }
 
@@ -333,7 +333,7 @@ where
         let start = || (self.query)(AlarmQuery { after, until });
         let page = attempt(start, |error| format!("{error:#}"));
 
-        match self.alarms.cluster().within(QUERY_TIMEOUT, page).await {
+        match self.alarms.cluster().timeout(QUERY_TIMEOUT, page).await {
             Some(page) => page,
             None => Err(format!("timed out after {QUERY_TIMEOUT:?}")),
         }

@@ -194,13 +194,9 @@ impl Reported {
     /// Checks that the events so far describe a node's current member list and quorum.
     fn check_list(&self, world: &World, index: NodeIndex, node: &quorate_core::Node) -> Result<(), String> {
         for member in node.members() {
-            let last = self
-                .members
-                .get(&member.id)
-                .map(|last| (last.addr, &last.name, &last.zone, &last.metadata));
             check!(
                 ListMatchesEvents,
-                last == Some((member.addr, &member.name, &member.zone, &member.metadata)),
+                self.members.get(&member.id) == Some(&member),
                 "{index} lists {} at {} as {:?} and has not reported it",
                 describe_id(world, member.id),
                 member.addr,
@@ -375,7 +371,7 @@ fn check_final_list(world: &World, index: NodeIndex, calm: Duration) -> Result<(
             peer.config.advertise.unwrap_or(peer.addr),
             &peer.config.name,
             &peer.config.zone,
-            &peer.config.metadata[..],
+            &peer_node.metadata()[..],
         );
         check!(
             FinalListIsExact,

@@ -22,7 +22,7 @@ use failures::AllFailures;
 use feeds::Feeds;
 pub(crate) use hogs::Overload;
 use ledger::Ledger;
-use quorate_core::{Duration, Instant, KeyRing, SecretKey, Security};
+use quorate_core::{Duration, Instant, KeyRing, MAX_METADATA, SecretKey, Security};
 use quorate_driver::{Cluster, Election, Entities, Shards};
 use quorate_sim::lab::{Random, START};
 use quorate_sim::{Env, FaultKind, NodeIndex, Schedule};
@@ -289,7 +289,7 @@ impl User {
         let time_for_saves = Duration::from_secs(10);
         let lets_save = self.random.one_in(2);
 
-        match self.random.below(48) {
+        match self.random.below(58) {
             0 if may_stop(time_for_saves) && lets_save => call!(cluster.shutdown()).await,
             0 if may_stop(Duration::ZERO) => cluster.shutdown_within(Duration::ZERO).await,
             1 if may_stop(time) => call!(cluster.shutdown_within(time)).await,
@@ -320,6 +320,16 @@ impl User {
             41..44 => {
                 let timeout = self.random.millis(2_000, 10_000);
                 call!(cluster.set_watchdog_timeout(timeout));
+            }
+            44..50 => {
+                let size = self.random.below(MAX_METADATA as u64 + 8) as usize;
+                let result = call!(cluster.set_metadata(vec![self.env.random() as u8; size]));
+                assert_eq!(result.is_ok(), size <= MAX_METADATA);
+            }
+            50..54 => {
+                let mut watch = cluster.watch_members();
+                let follow = async { while call!(watch.next()).await.is_some() {} };
+                call!(cluster.timeout(time, follow)).await;
             }
             _ => {
                 let _ = self.env.timeout(time, call!(cluster.closed())).await;

@@ -453,7 +453,7 @@ fn lines_of_failing_service_appear_once_with_host_and_time() {
                 .seeds([0])
                 .schedule("hosts 2\nchaos 5s".parse().unwrap());
             let test = test.run(|_cluster, env| async move {
-                env.sleep_until(Instant::from_millis(4_000)).await;
+                env.sleep_until(Instant::from_millis(3_000)).await;
                 let host = env.host().unwrap().0;
                 let task =
                     async move { tracing::info!(target: "app", "host {host} at {:?}", virtual_time()) };

@@ -2,5 +2,6 @@
 
 mod cluster;
 mod growth;
+mod metadata;
 mod rollouts;
 mod scale;

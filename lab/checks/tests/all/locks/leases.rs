@@ -8,7 +8,7 @@ use crate::fixtures::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
 use futures_lite::future::zip;
 use quorate_sim::quorate::{ClusterEvent, JobError, Lease, LockError, LostReason};
-use quorate_sim::{Cluster, Duration, Env, Task};
+use quorate_sim::{Cluster, Duration, Env, Instant, Task};
 use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::ops::Range;
@@ -266,6 +266,8 @@ fn graceful_shutdown_stops_a_guard_at_once_and_renews_for_its_thread() {
 fn timed_out_job_is_reported_at_once_and_not_retried_while_its_thread_runs() {
     run(async {
         let (replicas, resource) = start().await;
+        // Begin when a run is due.
+        replicas.env.sleep_until(Instant::ZERO + secs(10)).await;
         for number in 0..3 {
             let resource = Rc::clone(&resource);
             let job = replicas[number]

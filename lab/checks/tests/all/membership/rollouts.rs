@@ -22,7 +22,7 @@ macro_rules! changes {
 const ALWAYS: &[(&str, Change)] = &changes! {
     bind: "[::]:5001", zone: "new", metadata: b"new", max_voters: 3, drift_permille: 50, lock_ttl: Some(secs(5)),
     waiter_ttl: secs(10), max_waiters: 8, max_locks: 100, max_lock_bytes: 1 << 16, message_timeout: secs(1),
-    max_message_size: 1 << 10, own_thread: false, segmentation_offload: false;
+    max_message_size: 1 << 10, own_thread: false, segmentation_offload: false, may_cast: false;
     heartbeat_interval: ms(250), suspect_timeout: secs(2), heartbeat_timeout: secs(9), probe_timeout: ms(400),
     gossip_interval: ms(500), refresh_interval: None, heal_interval: secs(2),
     tombstone_timeout: secs(60), leave_timeout: secs(2), consensus_heartbeat: ms(25), election_timeout: ms(1500),
@@ -71,8 +71,12 @@ fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
 
         let peer = grants[(number + 1) % 3].node;
         let received = sim.messages(peer).len();
-        sim.with(new, |cx| cx.send(Target::Others, "hello", None))
-            .unwrap();
+        if sim.node_of(new).config().may_cast {
+            sim.with(new, |cx| cx.send(Target::Others, "hello", None))
+        } else {
+            sim.with(new, |cx| cx.request(Target::Others, "hello", None))
+        }
+        .unwrap();
         sim.run_for(secs(15));
         assert_eq!(sim.messages(peer).len(), received + 1, "{name}");
         assert!(

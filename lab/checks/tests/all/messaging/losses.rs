@@ -8,6 +8,7 @@ use quorate_core::{Instant, Locks};
 use quorate_sim::quorate::messages::HandlerError;
 use quorate_sim::quorate::{Codec, MessageError, Topic};
 use quorate_sim::{Cluster, ClusterEvent, Env, FaultKind, Host, Idle, PacketFilter, Task, config};
+use std::assert_matches;
 use std::cell::RefCell;
 use std::future::pending;
 use std::rc::Rc;
@@ -189,6 +190,28 @@ fn crash_with_a_first_cast_under_way_is_a_loss() {
 }
 
 #[test]
+fn crash_of_a_process_that_may_not_cast_is_no_loss() {
+    run(async {
+        let (replicas, cache) = start(2).await;
+        let config = config().seed(replicas[1].local_addr().to_string());
+        let agent = replicas.env.start(config.may_cast(false)).await.unwrap();
+        replicas.env.sleep(secs(3)).await;
+
+        let topic = updates(&agent);
+        let to = replicas[0].id();
+        assert_matches!(topic.cast(to, &1).await, Err(MessageError::Invalid(_)));
+        assert_matches!(topic.cast_all(&1).await, Err(MessageError::Invalid(_)));
+        assert_matches!(topic.broadcast(&1).await, Err(MessageError::Invalid(_)));
+        assert_eq!(topic.request(to, &2).await, Ok(2));
+
+        replicas.env.crash(agent.id());
+        replicas.env.sleep(secs(30)).await;
+        assert_eq!(replicas[0].members().len(), 1);
+        cache.assert_never_reloaded();
+    });
+}
+
+#[test]
 fn departure_is_a_loss_only_for_the_replica_that_lacks_a_message() {
     run(async {
         let (replicas, behind) = start(3).await;
@@ -203,7 +226,8 @@ fn departure_is_a_loss_only_for_the_replica_that_lacks_a_message() {
 
         replicas.env.sleep(secs(10)).await;
         assert!(behind.handled.borrow().is_empty());
-        assert_eq!(behind.reloads_since(Instant::ZERO), 1);
+        // The sender's report of the loss may overtake its goodbye, and each causes an event.
+        assert_matches!(behind.reloads_since(Instant::ZERO), 1 | 2);
         assert_eq!(*complete.handled.borrow(), [1]);
         complete.assert_never_reloaded();
     });

@@ -235,7 +235,10 @@ fn run_alone<F: Future<Output = ()> + 'static>(
     let mut schedule = Schedule::calm(16, 1);
     schedule.chaos = Duration::from_secs(5);
     let violation = run_program(&schedule, || program).violation?;
-    assert_eq!(violation.source, "determinism", "{violation}");
+    assert!(
+        matches!(violation.source, "determinism" | "threads"),
+        "{violation}"
+    );
     Some(violation.message)
 }
 
@@ -331,7 +334,7 @@ fn time_passes_when_task_never_waits() {
         let task_env = env.clone();
         let task = env.spawn(async move {
             let mut turns = 0;
-            while task_env.now() < Instant::from_millis(1_010) {
+            while task_env.now() < Instant::from_millis(10) {
                 futures_lite::future::yield_now().await;
                 turns += 1;
             }
@@ -339,7 +342,7 @@ fn time_passes_when_task_never_waits() {
         });
 
         env.sleep(Duration::from_millis(5)).await;
-        assert_eq!(env.now(), Instant::from_millis(1_005));
+        assert_eq!(env.now(), Instant::from_millis(5));
         task.await
     });
     assert!((8_000..12_000).contains(&turns), "{turns}");
