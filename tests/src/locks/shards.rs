@@ -10,12 +10,14 @@ use smol::future::zip;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+// This takes seconds of CPU time, so a busy machine would exceed the limit in real time.
+scenarios!(on [simulated]: one_replica_runs_more_shards_than_it_may_request,);
+
 scenarios! {
     shards_are_balanced_when_replicas_join_and_leave,
     shards_move_when_replica_is_cut_off,
     shard_finishes_before_it_moves,
     finishing_replica_keeps_its_number,
-    one_replica_runs_more_shards_than_it_may_request,
     shards_report_wrong_numbers,
     named_shards_follow_their_names,
     request_reaches_state_of_its_shard,
@@ -106,7 +108,7 @@ impl Board {
                 .all(|load| (count / nodes.len()..=count.div_ceil(nodes.len())).contains(&load));
             let mut is_settled = is_even && loads.sum::<usize>() == count;
 
-            // Each lookup is a round trip, and a thousand of them take too long on a busy machine.
+            // Each lookup is a round trip, and simulating a thousand of them takes a minute.
             let step = if count > 1_000 { 30 } else { 1 };
             for (shard, node) in running.into_iter().step_by(step) {
                 is_settled = is_settled && shards.owner(shard).await == Ok(Some(node));
