@@ -58,7 +58,7 @@ impl Cluster {
     ///
     /// The latest value reaches every member, even one that joins later or is partitioned now. Call this as often as
     /// you like: the node publishes at most one value per `gossip_interval` (200 ms), and skips the others. A
-    /// member never goes back to an older value.
+    /// member never goes back to an older value, unless it has removed this node in between.
     ///
     /// # Errors
     /// [`ConfigError`] if the value is longer than 512 bytes. The previous one then stays in effect.

@@ -26,6 +26,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// The longest request, in bytes.
 const MAX_LINE: u64 = 4096;
+/// The longest release, in bytes. The whole card has to fit into the metadata.
+const MAX_RELEASE: usize = 64;
 /// How long a gateway goes on serving after it has told the others that it drains.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
@@ -74,6 +76,10 @@ fn main() -> anyhow::Result<()> {
         release: args.next().context("usage: gateway PORT RELEASE")?,
         ..Card::default()
     };
+    anyhow::ensure!(
+        card.release.len() <= MAX_RELEASE,
+        "the release must have at most {MAX_RELEASE} bytes"
+    );
 
     smol::block_on(async {
         let mut signals = Signals::new([Signal::Term, Signal::Int])?;
