@@ -50,6 +50,8 @@ pub(crate) enum Command {
     /// Measure how long a value takes to reach 10,000 and 100,000 subscribers of one key, compared with one
     /// subscription per replica that feeds a local channel. Also measures memory use per subscriber.
     Fanout(EntityArgs),
+    /// Measure how long a change of metadata takes to reach all members, and their traffic, beside chitchat.
+    Members(Members),
     /// Measure each feature through each interface, at a small and a large size. Prints round trips, CPU time
     /// and memory, beside Redlock, etcd and turmoil.
     Features(Features),
@@ -107,6 +109,17 @@ pub(crate) struct EntityArgs {
     /// Run each node on the application's runtime instead of its own thread.
     #[arg(long)]
     pub(crate) no_own_thread: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(allow_negative_numbers = true)]
+pub(crate) struct Members {
+    /// Start this many members of each system, all in this process (2 to 200).
+    #[arg(long, value_name = "N", default_value = "100", value_parser = ranged::<usize>(2, 200))]
+    pub(crate) nodes: usize,
+    /// Time this many changes without loss, and as many with it (1 to 1000).
+    #[arg(long, value_name = "N", default_value = "10", value_parser = ranged::<u16>(1, 1000))]
+    pub(crate) repeats: u16,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -15,6 +15,7 @@ mod latencies;
 mod live;
 mod load;
 mod locks;
+mod members;
 mod messages;
 mod output;
 mod protocol;
@@ -46,6 +47,7 @@ fn main() -> ExitCode {
         Command::Entities(args) => entities::run(&args),
         Command::Live(args) => live::run(&args),
         Command::Fanout(args) => fanout::run(&args),
+        Command::Members(args) => members::run(&args),
         Command::Features(args) => features::run(&args),
         Command::Feature(case) => features::run_child(case),
         Command::Worker(settings) => worker::run(settings),

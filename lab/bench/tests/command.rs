@@ -223,3 +223,22 @@ fn features_are_measured_through_each_embedded_interface() {
     assert_eq!(rows[1][..4], ["list", "simulator", "1", "2.0"]);
     assert_eq!(rows[12][..3], ["election", "tokio", "200"]);
 }
+
+#[test]
+fn members_are_measured_beside_chitchat() {
+    let output = Command::new(env!("CARGO_BIN_EXE_quorate-bench"))
+        .args(["members", "--nodes", "3", "--repeats", "1"])
+        .output()
+        .unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{errors}");
+
+    let table = String::from_utf8(output.stdout).unwrap();
+    let mut systems = Vec::new();
+    for row in table.lines().skip(1) {
+        let cells: Vec<_> = row.split_whitespace().collect();
+        assert!(cells[5].parse::<f64>().unwrap() > 0.0, "no traffic: {table}");
+        systems.push(cells[0]);
+    }
+    assert_eq!(systems, ["quorate", "quorate", "chitchat", "chitchat"]);
+}
