@@ -450,7 +450,8 @@ pub struct Summary {
     pub runs: u64,
     /// Total virtual time of all runs.
     pub simulated: Duration,
-    /// The part of `simulated` from each run's first scheduled fault to the end of its chaos.
+    /// The part of `simulated` from each run's first scheduled fault to the end of its chaos. Zero for a
+    /// service without locks.
     pub chaos: Duration,
     /// The part of `chaos` in which a coordinator was ready to grant locks. If it is small, the faults have
     /// mostly hit an idle service.

@@ -15,7 +15,7 @@ use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, min_hosts, shrink};
 use crate::sim::{Builder, Sim};
 use crate::twice;
-use quorate_core::{Config, Duration, Security, WallTime};
+use quorate_core::{Config, Duration, LockMode, Security, WallTime};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
@@ -142,8 +142,10 @@ impl Service<'_> {
             }
 
             summary.runs += 1;
-            summary.chaos += schedule.chaos - first_fault_at(&schedule);
-            summary.granting += granting;
+            if self.settings.config.locks.mode() != LockMode::Off {
+                summary.chaos += schedule.chaos - first_fault_at(&schedule);
+                summary.granting += granting;
+            }
             summary.simulated += report.simulated;
             for (name, count) in report.faults {
                 *summary.faults.entry(name).or_default() += count;

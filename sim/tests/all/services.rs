@@ -203,6 +203,14 @@ fn locks_are_available_for_most_of_chaos() {
 }
 
 #[test]
+fn summary_of_a_service_without_locks_does_not_mention_them() {
+    let summary = with_faults(Config::default(), "hosts 1\nchaos 2s\n1s +1s split left=0")
+        .run(|cluster, _| async move { cluster.leaving().await })
+        .finally(|_| ());
+    assert!(!summary.to_string().contains("locks"), "{summary}");
+}
+
+#[test]
 fn summary_counts_neither_warm_up_nor_outage_as_available() {
     let schedule = "hosts 1\nchaos 20s\n10s +1s split left=0\n14s +6s crash host=0";
     let summary = with_faults(service().locks(Locks::cluster_size(1)), schedule)
