@@ -3,6 +3,7 @@
 use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use pin_project_lite::pin_project;
+use std::future::poll_fn;
 use std::mem;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -22,6 +23,18 @@ pub(crate) const fn first_of<T>(
     other: impl Future<Output = T>,
 ) -> impl Future<Output = T> {
     FirstOf { other, preferred }
+}
+
+/// Lets the executor's other tasks run.
+pub(crate) fn yield_once() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    poll_fn(move |cx| {
+        if mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
 }
 
 pin_project! {
