@@ -325,7 +325,9 @@ impl Membership {
     pub(crate) fn announce_leaving(&mut self, cx: &mut Context<'_>) {
         if !self.has_left() && !self.table.own_details().latest.is_leaving {
             self.table.own_details_mut().latest.is_leaving = true;
-            self.expedite_gossip(cx);
+
+            // This happens only once, so it need not keep to the interval between rounds.
+            self.timers.set(Timer::Gossip, cx.now);
         }
     }
 

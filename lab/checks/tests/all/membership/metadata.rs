@@ -84,6 +84,29 @@ fn change_reaches_a_hundred_replicas_and_idle_traffic_stays() {
 }
 
 #[test]
+fn simultaneous_changes_of_a_hundred_replicas_arrive_across_an_ocean() {
+    let (mut sim, nodes) = start(100);
+    for (number, one_way, permille, limit) in [(1, ms(1), 0, 3), (2, ms(75), 0, 5), (3, ms(75), 100, 15)] {
+        sim.set_link(Link::default().delay(one_way, one_way).loss(permille));
+        let began = sim.now();
+        for &node in &nodes {
+            set(&mut sim, node, number);
+        }
+
+        for &subject in &nodes {
+            while numbers(&sim, &nodes, subject) != [Some(number); 99] {
+                assert!(sim.now() - began < secs(60));
+                sim.run_for(ms(50));
+            }
+        }
+        let time = sim.now() - began;
+        println!("{one_way:?}, {permille} permille of loss: {time:?}");
+        assert!(time <= secs(limit), "{one_way:?}, {permille}: {time:?}");
+        sim.run_for(secs(20));
+    }
+}
+
+#[test]
 fn change_heals_after_an_outage_too_short_for_a_suspicion() {
     for count in [2, 3, 6] {
         let (mut sim, nodes) = start(count);
@@ -182,6 +205,11 @@ fn watch_shows_a_member_that_is_leaving_or_suspected() {
         let leaver = replicas[1].clone();
         env.spawn(leaver.lock("slow").run(|_| pending::<()>()));
         env.sleep(secs(1)).await;
+
+        // The limit on the rate of changes does not hold up the news.
+        leaver.set_metadata("draining").unwrap();
+        watch.next().await;
+        env.sleep(ms(110)).await;
         env.spawn(async move { leaver.shutdown_within(secs(5)).await });
 
         let members = env.timeout(ms(10), watch.next()).await.flatten().unwrap();
