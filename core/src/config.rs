@@ -234,10 +234,13 @@ config! {
     /// Application data that every member receives, at most 512 bytes. Empty by default. It is a single value,
     /// so setting it again replaces it. `Cluster::set_metadata` changes it while the node runs.
     metadata: Vec<u8> = Vec::new(),
-    /// Whether this node may cast and broadcast. Default `true`.
+    /// Whether this node may cast, send and broadcast. Default `true`.
     ///
     /// If `false`, those calls fail, and requests still work. In return, the crash of this process causes no
     /// [`MessagesLost`](crate::ClusterEvent::MessagesLost) on the other members, so they keep their caches.
+    ///
+    /// They still get that event if they may have been partitioned from other senders: when this process returns
+    /// after it was removed, or when a member that its crash has left alone meets another.
     may_cast: bool = true,
     /// Whether this node may become a voter. Default [`Role::Eligible`].
     role: Role = Role::Eligible,

@@ -48,12 +48,13 @@ pub enum ClusterEvent {
     /// It is the only event that a cache has to watch once it has loaded. The possible causes are:
     ///
     /// - This node was paused or partitioned, or a sender did not know it yet, as is common right after a start.
+    /// - A member has returned after a pause or a partition, so there may have been senders on its side.
     /// - A process failed, or left before it had delivered everything.
     /// - This node was too slow, so that a message expired or a broadcast skipped it.
     /// - A message was too large or could not be decoded, or its handler failed or was dropped.
     /// - A topic is now served whose messages were refused earlier.
     ///
-    /// Requests cause no such event. Neither does a member that leaves with everything delivered, or the failure of
+    /// Requests cause no such event. Neither does a member that leaves with everything delivered, or the crash of
     /// one that [may not cast](crate::Config#structfield.may_cast).
     ///
     /// `Cluster::events` merges losses into at most one event per second, and one always follows the last loss. If
