@@ -81,6 +81,24 @@ fn all_nodes_report_whether_a_standby_is_named() {
 }
 
 #[test]
+fn others_learn_of_a_new_standby_within_two_heartbeats() {
+    let has_standby = |sim: &Stage, node| sim.node_of(node).status(sim.now()).consensus.has_standby;
+    for seed in SEEDS {
+        let mut sim = start(seed, 1);
+        let leader = seats(&sim)[0];
+        let others = [sim.join(replica()), sim.join(replica().role(Role::Observer))];
+
+        let deadline = sim.now() + secs(15);
+        while !has_standby(&sim, leader) {
+            assert!(sim.now() < deadline, "seed {seed}");
+            sim.run_for(ms(10));
+        }
+        sim.run_for(2 * replica().tuning.heartbeat_interval);
+        assert!(others.iter().all(|&node| has_standby(&sim, node)), "seed {seed}");
+    }
+}
+
+#[test]
 fn last_of_three_keeps_its_lock_when_others_crash_one_after_the_other() {
     for seed in SEEDS {
         let mut sim = start(seed, 3);
