@@ -2,19 +2,17 @@
 
 use crate::observe::Command;
 use crate::world::NodeIndex;
-use quorate_core::LockId;
 use quorate_core::internal::RunQuery;
-use quorate_driver::internal::last_run_in;
-use quorate_driver::locks::RunOutcome;
+use quorate_core::{LockId, WallTime};
+use quorate_driver::internal::attempted_run;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 #[derive(Debug, Default)]
 pub(crate) struct JobRuns {
     /// The keys of the locks that processes have requested. A job shows itself by reading its record under its lock.
     keys: BTreeMap<(NodeIndex, LockId), String>,
     /// For each job, the planned times of the runs that were attempted.
-    runs: BTreeMap<String, BTreeSet<SystemTime>>,
+    runs: BTreeMap<String, BTreeSet<WallTime>>,
 }
 
 impl JobRuns {
@@ -39,10 +37,12 @@ impl JobRuns {
             }
             Command::FinishRun {
                 run, result: Ok(()), ..
+            }
+            | Command::RecordRun {
+                run, result: Ok(()), ..
             } => {
-                let attempt = last_run_in(&run.record).filter(|last| last.outcome != RunOutcome::Missed);
                 let runs = self.runs.entry(run.key.to_string()).or_default();
-                runs.extend(attempt.map(|attempt| attempt.due));
+                runs.extend(attempted_run(&run.record));
             }
             _ => {}
         }

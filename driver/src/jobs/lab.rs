@@ -1,6 +1,6 @@
 //! The rules for jobs, for the simulator's checkers and for workloads that drive the core themselves.
 
-use super::record::{Ending, Record};
+use super::record::{Ending, Record, State};
 use super::step::{self, Action, Event, Settings, Step};
 use super::{LastRun, Reading, RunOutcome};
 use crate::error::JobError;
@@ -18,6 +18,14 @@ pub fn finished_run(record: &RunRecord) -> Option<WallTime> {
 /// Returns the most recent attempt in a record.
 pub fn last_run_in(record: &RunRecord) -> Option<LastRun> {
     super::last_run_in(record)
+}
+
+/// Returns the planned time of the run that is being attempted, or else of the last one that was.
+pub fn attempted_run(record: &RunRecord) -> Option<WallTime> {
+    let Record { run, note, .. } = Record::decode(record);
+    let running = run.filter(|run| run.state == State::Running);
+    let ended = note.last.filter(|last| last.outcome != RunOutcome::Missed);
+    running.map(|run| run.due).or(ended.map(|last| last.due))
 }
 
 /// Returns whether a single run may start. It ignores the mark, which would hide a record that a group has lost.

@@ -534,6 +534,36 @@ fn start_time_lets_a_nightly_job_run_and_summary_counts_its_runs() {
 }
 
 #[test]
+fn summary_counts_a_run_that_outlasts_the_test() {
+    let midnight = UNIX_EPOCH + Duration::from_hours(24 * 21_000);
+    let summary = with_faults(service().locks(Locks::cluster_size(1)), "hosts 1\nchaos 30s")
+        .start_time(midnight - secs(20))
+        .run(async |cluster, _| {
+            let job = cluster.job("nightly").every(Duration::from_hours(24));
+            job.run(|_, _| pending::<Result<(), String>>()).await
+        })
+        .finally(|_| ());
+    assert_eq!(summary.jobs["nightly"], 1);
+}
+
+#[test]
+fn loop_that_ignores_the_error_of_sleep_lets_other_tasks_run() {
+    let summary = with_faults(service(), "hosts 1\nchaos 1s")
+        .run(async |cluster, env| {
+            cluster.shutdown().await;
+            let careless = async {
+                for _ in 0..100 {
+                    let _ = cluster.sleep(secs(1)).await;
+                }
+                env.fail("the loop never yielded");
+            };
+            futures_lite::future::or(careless, async { env.cover("ran") }).await;
+        })
+        .finally(|_| ());
+    assert_eq!(summary.coverage["ran"], 1);
+}
+
+#[test]
 fn program_learns_when_chaos_ends_by_the_time_of_the_schedule() {
     let summary = with_faults(service(), "hosts 2\nchaos 7s")
         .run(async |_cluster, env| {
