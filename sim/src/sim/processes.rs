@@ -93,9 +93,9 @@ impl<A: App> Sim<A> {
     /// Like [`Sim::start_on`], but can also start a stranger.
     pub(super) fn start_on_as(&mut self, host: Host, membership: Membership) -> NodeIndex {
         if let Some(program) = self.program_of(host) {
-            let (index, cluster) = self
-                .start_driven(host, membership, None)
-                .expect("invalid config for a simulated node");
+            let (index, cluster) = self.start_driven(host, membership, None).unwrap_or_else(|error| {
+                panic!("invalid config for a simulated node on host {}: {error}", host.0)
+            });
             self.begin_program(index, cluster, &program);
             return index;
         }

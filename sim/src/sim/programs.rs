@@ -362,11 +362,21 @@ impl<A: App> Sim<A> {
     /// Reports a violation if another thread has woken a task.
     pub(crate) fn check_threads(&mut self) {
         if self.hub.was_woken_by_other_thread() {
-            let message = "a task was woken from another thread, but threads and real timers are not simulated. Replace \
-                           `smol::Timer` with `Cluster::sleep` or `Cluster::timeout`, `smol::spawn` with a \
-                           `smol::LocalExecutor`, and `smol::unblock` or `std::thread` with a fake";
-            self.report_violation(THREADS, message.to_owned());
+            self.report_other_thread();
         }
+    }
+
+    pub(crate) fn report_other_thread(&mut self) {
+        let message = "a task was woken from another thread, but threads and real timers are not simulated. Replace \
+                       `smol::Timer` with `Cluster::sleep` or `Cluster::timeout`, `smol::spawn` with a \
+                       `smol::LocalExecutor`, and `smol::unblock` or `std::thread` with a fake";
+        self.report_violation(THREADS, message.to_owned());
+    }
+
+    /// Returns when the tasks of each process are due next. Between two turns, only another thread can change that.
+    pub(crate) fn task_timers(&self) -> Vec<Option<Instant>> {
+        let tasks = self.slots.iter().filter_map(|slot| slot.tasks.as_ref());
+        tasks.map(Tasks::next_timer).collect()
     }
 
     /// Starts a node that a task has requested.

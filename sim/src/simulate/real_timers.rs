@@ -37,9 +37,15 @@ impl RealTimers {
         }
 
         let began = Instant::now();
+        let timers = sim.task_timers();
         while sim.violations().is_empty() && began.elapsed() < PATIENCE {
             thread::sleep(CHECK_INTERVAL);
             sim.check_threads();
+
+            // The waker of a tokio task is not ours, but it makes its runtime due.
+            if sim.violations().is_empty() && sim.task_timers() != timers {
+                sim.report_other_thread();
+            }
         }
     }
 }
@@ -58,7 +64,8 @@ pub(super) fn warning() -> Option<String> {
     let name = timer_thread()?;
     Some(format!(
         "this process uses real timers or sockets (thread `{}`). If the simulated service waits for one, \
-         such as `smol::Timer`, the code after that wait goes untested. Use `Cluster::sleep` instead",
+         such as `smol::Timer`, or uses `smol::spawn`, that code goes untested. Use `Cluster::sleep` and a \
+         `smol::LocalExecutor` instead",
         name.trim()
     ))
 }

@@ -113,17 +113,19 @@ impl Service<'_> {
                 difference,
             } = trial;
             let seed = schedule.seed;
+
+            // This comes first, because a real timer may be the cause of a failure.
+            if !has_warned_of_timers && let Some(warning) = real_timers::warning() {
+                announce(&format!("warning: {warning}"));
+                has_warned_of_timers = true;
+            }
+
             if let Some(violation) = report.violation {
                 let failure = Failure::new(violation, schedule, faults);
                 if failure.is_about_threads() {
                     return Err(failure);
                 }
                 return Err(self.explain(failure, report.trace_hash, shrinks));
-            }
-
-            if !has_warned_of_timers && let Some(warning) = real_timers::warning() {
-                announce(&format!("warning: {warning}"));
-                has_warned_of_timers = true;
             }
 
             if let Some(message) = difference {
