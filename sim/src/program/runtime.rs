@@ -3,7 +3,13 @@
 //! The runtime has a paused clock and runs only inside `Runtime::run`, which first sets that clock to the host's. As
 //! a result, tokio's tasks and timers follow the host's pauses and drift.
 //!
-//! Both implementations have these methods. All times are on the host's clock.
+//! The two implementations give different runs for one seed, for three reasons:
+//!
+//! - When another process wakes a tokio task, a runtime that ticks notices that only at its next tick.
+//! - It can move tokio's clock only by yielding, which polls one waiting task before `act`.
+//! - Each of its ticks draws a number for the order of simultaneous events.
+//!
+//! Both have these methods. All times are on the host's clock.
 //!
 //! - `new` takes two callbacks. `on_thread` runs before a thread for blocking work starts. `on_poke` may run when
 //!   something outside the runtime has changed `due`.

@@ -4,6 +4,7 @@ use crate::{ms, secs};
 use quorate_sim::quorate::Locks;
 use quorate_sim::{Cluster, Config, Env, FaultKind, Host, Sim};
 use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::{JoinSet, LocalSet, spawn_blocking, spawn_local, yield_now};
 use tokio::time::{self, Instant, sleep, timeout};
@@ -126,6 +127,52 @@ fn task_wakes_when_another_process_notifies_it() {
     sim.node(|_, env| async move { env.shared::<Notify>().notify_one() });
     sim.run_for(ms(2));
     assert_eq!(count(&sim, "returned"), 1);
+}
+
+/// This is why the two builds give different runs for one seed.
+#[test]
+fn only_a_runtime_that_ticks_notices_another_process_late() {
+    let mut sim = start(|_, env| async move {
+        tokio::spawn(async move {
+            env.shared::<Notify>().notified().await;
+            env.cover("woke");
+        });
+    });
+    sim.run_for(secs(1));
+
+    // The runtimes of both processes tick at whole milliseconds, and this is halfway between two.
+    sim.node(|_, env| async move {
+        env.sleep(ms(3) / 2).await;
+        env.shared::<Notify>().notify_one();
+    });
+    sim.run_for(ms(7) / 4);
+    assert_eq!(count(&sim, "woke"), u64::from(cfg!(quorate_skip_time)));
+    sim.run_for(ms(1));
+    assert_eq!(count(&sim, "woke"), 1);
+}
+
+/// So is this.
+#[test]
+fn only_a_runtime_that_ticks_polls_a_woken_task_before_the_program() {
+    let mut sim = start(|_, env| async move {
+        let spawned = env.clone();
+        tokio::spawn(async move {
+            spawned.shared::<Notify>().notified().await;
+            spawned.cover("woke");
+            spawned.shared::<AtomicBool>().store(true, Ordering::Relaxed);
+        });
+
+        env.shared::<Notify>().notified().await;
+        if env.shared::<AtomicBool>().load(Ordering::Relaxed) {
+            env.cover("came second");
+        }
+    });
+    sim.run_for(secs(1) + ms(1) / 2);
+
+    sim.node(|_, env| async move { env.shared::<Notify>().notify_waiters() });
+    sim.run_for(ms(2));
+    assert_eq!(count(&sim, "woke"), 1);
+    assert_eq!(count(&sim, "came second"), u64::from(!cfg!(quorate_skip_time)));
 }
 
 #[test]
