@@ -28,7 +28,7 @@ pub enum Purpose {
     /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been
     /// deleted while leases were still running, so the first group waits out this record like any other.
     Fill,
-    /// **SAFETY (empty witness)** Replaces a [vacant](WitnessState::is_vacant) record with one of no group,
+    /// **SAFETY (empty witness)** Replaces a vacant record with one of no group,
     /// whose `hold` is the rest of the wait, so that the next process need not restart the wait.
     ShortenWait,
     /// Gives the leader a new mandate, and names no standby.

@@ -155,7 +155,7 @@ impl Wire for Command {
     }
 }
 
-/// An 8-bit count, and 1 to [`MAX_SEATS`] replicas in strictly ascending order.
+/// An 8-bit count, and 1 to `MAX_SEATS` replicas in strictly ascending order.
 impl Wire for Seats {
     fn put(&self, out: &mut impl Output) {
         out.bytes(&[self.len() as u8]);

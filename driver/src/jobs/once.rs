@@ -64,9 +64,9 @@ impl Job {
     /// way to get it.
     ///
     /// The call waits for the job's lock. If a run for `due` or a later time has succeeded, however long ago,
-    /// it returns `None`. Otherwise it runs `work` under the lock, like [`LockBuilder::run`], and the cluster
-    /// records the [outcome](super::RunOutcome) before the lock is released. The next replica retries the run unless
-    /// it succeeded.
+    /// it returns `None`. Otherwise it runs `work` under the lock, like
+    /// [`LockBuilder::run`](crate::LockBuilder::run), and the cluster records the [outcome](super::RunOutcome)
+    /// before the lock is released. The next replica retries the run unless it succeeded.
     ///
     /// | how the work ends | outcome |
     /// |---|---|
