@@ -676,9 +676,9 @@ fn observers_take_locks_with_voters_and_with_cluster_size() {
         let observer = cluster.join(replica(3).role(Role::Observer));
         assert!(cluster.run_until(secs(10), has_leader));
         cluster.run_for(secs(5));
-        assert!(!is_open(&cluster));
+        assert!(!is_open(&cluster) && !status(&cluster, observer).open);
         cluster.run_for(secs(40));
-        assert!(is_open(&cluster));
+        assert!(is_open(&cluster) && status(&cluster, observer).open);
         let before = token(&mut cluster);
         let locked = lock(&mut cluster, observer);
         assert!(locked.expect("the lock is granted") > before);
