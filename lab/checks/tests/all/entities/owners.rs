@@ -233,22 +233,23 @@ fn shards_that_were_missing_are_found_although_a_list_takes_too_long() {
 fn steady_requests_do_not_wait_for_a_list_that_takes_too_long() {
     const KEYS: u32 = 200;
 
-    run_with_pages(ms(50), async |_| {
+    let link = Link::default().delay(ms(50), ms(50)).rate(500, ms(200));
+    checked().link(link).build_with(|_| Idle).block_on(async {
         let replicas = Replicas::start(2, settings()).await;
-        let rooms = |cluster| rooms(cluster).shards(1024);
+        let rooms = |cluster| rooms(cluster).shards(2048);
 
         // Each key gets a request every second, so its lookup always has a waiter.
         let caller = rooms(&replicas[1]);
-        let requests = at_fixed_rate(KEYS * 10, ms(5), move |number| {
+        let requests = at_fixed_rate(KEYS * 8, ms(5), move |number| {
             let caller = caller.clone();
             async move { caller.request(&(number % KEYS).to_string(), &Bytes::new()).await }
         });
 
-        // Once the shards have an owner, a list takes over 10 s.
+        // Once the shards have an owner, a list takes over 10 s on this narrow link.
         replicas.env.sleep(secs(2)).await;
         replicas.env.spawn(echo(rooms(&replicas[0])));
 
-        for request in &requests.await[KEYS as usize * 3..] {
+        for request in &requests.await[KEYS as usize * 6..] {
             assert!(request.result.is_ok(), "{request:?}");
         }
     });

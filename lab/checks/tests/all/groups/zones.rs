@@ -45,6 +45,19 @@ impl Zoned {
         self.sim.join(self.config.clone().zone(zone_name(zone)))
     }
 
+    /// Adds a replica whose id is in the upper half. In a large cluster, it only announces itself when asked.
+    fn join_with_high_id(&mut self, zone: u8) {
+        loop {
+            let node = self.join(zone);
+            let id = |node| self.sim.replica(node).id().node;
+            let voters = self.sim.voters();
+            if voters.iter().filter(|&&other| id(other) < id(node)).count() >= voters.len() / 2 {
+                return;
+            }
+            self.leave(node);
+        }
+    }
+
     fn leave(&mut self, node: NodeIndex) {
         self.sim.with(node, |cx| cx.leave());
         assert!(self.sim.run_until(secs(15), |sim| !sim.is_running(node)));
@@ -147,6 +160,19 @@ fn voters_spread_over_unequal_zones() {
 #[test]
 fn voters_spread_over_small_zones_of_large_cluster() {
     check_start_and_rollout([56, 2, 2], 1);
+}
+
+#[test]
+fn coordinator_of_large_cluster_asks_replicas_of_small_zones() {
+    for seed in 0..2 {
+        let mut cluster = Zoned::start(seed, [56, 0, 0], settings());
+        for zone in [1, 1, 2, 2] {
+            cluster.join_with_high_id(zone);
+        }
+
+        cluster.sim.run_for(SPREADING);
+        cluster.assert_spread();
+    }
 }
 
 #[test]
