@@ -43,6 +43,8 @@ impl WitnessHealth {
 /// What was last reported to the application.
 #[derive(Debug, Default)]
 pub(in crate::group) struct Reports {
+    /// The leader in the last event.
+    leader: Option<RaftId>,
     /// The seats as of the last applied entry.
     seats: Option<Seats>,
     refusal: Option<BootstrapRefusal>,
@@ -52,7 +54,7 @@ pub(in crate::group) struct Reports {
 }
 
 impl Reports {
-    /// Reports any change of leader or seats since the state `before`.
+    /// Reports any change of leader or seats. The replica's previous state explains why a leader was lost.
     pub(in crate::group) fn report_changes(
         &mut self,
         cx: &mut Context<'_>,
@@ -60,7 +62,8 @@ impl Reports {
         before: &ReplicaState,
     ) {
         let leader = view.reported_leader();
-        if leader != before.reported_leader {
+        if leader != self.leader {
+            self.leader = leader;
             let reason = match leader {
                 Some(_) => None,
                 None => Some(leader_lost_reason(view, before)),
