@@ -14,7 +14,6 @@ pub(super) struct ReplicaState {
     pub(super) group: Option<GroupId>,
     pub(super) term: Term,
     pub(super) leader: Option<RaftId>,
-    pub(super) reported_leader: Option<RaftId>,
     pub(super) leads: bool,
     /// Whether the `Bootstrap` entry is committed.
     pub(super) committed: bool,
@@ -35,7 +34,6 @@ impl ReplicaState {
             group: view.raft.group(),
             term: view.raft.term(),
             leader: view.raft.leader(),
-            reported_leader: view.reported_leader(),
             leads: view.raft.leadership().is_some(),
             committed: view.raft.commit() > 0,
             serves: view.raft.log().and_then(|log| log.term(view.raft.commit())) == Some(view.raft.term()),

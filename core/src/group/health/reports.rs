@@ -198,7 +198,45 @@ fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> CoordinatorLost
 mod tests {
     use super::*;
     use crate::group::duties::view;
-    use crate::group::testing::{NOW, Tested};
+    use crate::group::testing::{NOW, Tested, announcement, node, replica};
+    use crate::locks::Actions;
+    use crate::raft::Observations;
+    use alloc::vec::Vec;
+
+    /// A new group resets the monitor, which forgets the contact that made the node join. Without a sighting,
+    /// the learner only trusts its leader from the next message on.
+    #[test]
+    fn learner_without_sighting_reports_its_coordinator() {
+        let (mut leader, mut learner) = (Tested::leader(1), Tested::new(2, 1));
+        learner.hear(NOW, announcement(1));
+
+        let mut out = Actions::default();
+        let locks = &mut leader.state.locks;
+        locks.drive(NOW, &mut out, |raft, out| raft.add_learner(replica(2), out));
+
+        // The learner refuses the first append, so the leader sends it a snapshot.
+        for receiver in [&mut learner, &mut leader] {
+            let envelope = out.sends.pop().unwrap();
+            let observed = Observations {
+                fresh: false,
+                leader_contact: false,
+            };
+            receiver.state.locks.receive(NOW, &envelope, observed, &mut out);
+        }
+        let snapshot = out.sends.pop().unwrap();
+
+        learner.at(NOW, |state, cx| {
+            for _ in 0..2 {
+                state.handle_message(cx, &snapshot);
+                state.handle_changes(cx);
+            }
+            let reported = cx.events.iter().filter_map(|event| match event {
+                Event::Cluster(ClusterEvent::CoordinatorChanged { coordinator, .. }) => Some(*coordinator),
+                _ => None,
+            });
+            assert_eq!(reported.collect::<Vec<_>>(), [Some(node(1))]);
+        });
+    }
 
     #[test]
     fn refusal_is_reported_once_while_it_lasts() {
