@@ -207,7 +207,8 @@ mod tests {
     /// the learner only trusts its leader from the next message on.
     #[test]
     fn learner_without_sighting_reports_its_coordinator() {
-        let (mut leader, mut learner) = (Tested::leader(1), Tested::new(2, 1));
+        let mut leader = Tested::leader(1);
+        let mut learner = Tested::new(2, 1);
         learner.hear(NOW, announcement(1));
 
         let mut out = Actions::default();
