@@ -31,7 +31,7 @@ jobs:
           - .ci/run lint
           - .ci/run tests
           - .ci/run lab simulation
-          - .ci/run runtimes command_tests tutorial chaos
+          - .ci/run runtimes stores command_tests
     steps:
       - uses: actions/checkout@v7
       - uses: mamba-org/setup-micromamba@v3
