@@ -81,7 +81,7 @@ async def run(
             if not isinstance(error, GeneratorExit):
                 await _end(lease, waiter, _outcome(error, retry), must_check=True, error=error)
         # If the lock was lost, `sys.exit(0)` must not report success.
-        if _outcome(error, retry) == _SUCCEEDED and lease._has_reported_loss and os.getpid() == lease._process:
+        if _outcome(error, retry) == _SUCCEEDED and lease._was_told_to_stop and os.getpid() == lease._process:
             raise lease._loss() from None
         raise
     await _end(lease, waiter, _SUCCEEDED, must_check=lease._options.inherit)
@@ -170,7 +170,9 @@ async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool, err
     if outcome != _INTERRUPTED and must_check:
         with suppress(LostError, TimeoutError):
             await lease._check(waiter)
-    if lease._has_reported_loss:
+    if outcome == _SUCCEEDED and lease._unfinished_calls:
+        lease._interrupt("the run was interrupted, because a call of `to_thread` was cancelled or left running")
+    if lease._was_told_to_stop:
         # The work may have stopped early, even if it returned normally.
         await lease._release(waiter, _INTERRUPTED)
         raise lease._loss()

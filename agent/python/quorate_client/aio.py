@@ -1,28 +1,38 @@
-"""Locks and scheduled jobs for asyncio. They use no threads, so any number of tasks can wait.
+"""Locks and scheduled jobs for asyncio. Waiting uses no threads, so any number of tasks can wait.
 
     async with quorate_client.aio.lock("orders/export", wait=30) as lock:
         lock.check()
         await write(row, lock.token)
+        await lock.to_thread(upload, lock)
 
-Cancelling a task removes its request from the queue, or releases its lock.
+Cancelling a task removes its request from the queue, or releases its lock. Run blocking work with `Lock.to_thread`,
+because a thread of `asyncio.to_thread` would go on without the lock.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _once
+from ._connection import synchronized
 from ._errors import LostError
 from ._lease import Lease, Options, Request, RunOptions, now_ms
+from ._threads import Call, current_call, join
 from ._waiter import Waiter
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing_extensions import ParamSpec, Unpack
+
+    P = ParamSpec("P")
+
+T = TypeVar("T")
 
 __all__ = ["Lock", "lock", "once"]
 
@@ -59,12 +69,118 @@ class _LoopWaiter(Waiter):
 class Lock(Lease):
     """A lock that an agent holds for this process until its `async with` block exits."""
 
+    def __init__(self, options: Request) -> None:
+        super().__init__(options)
+        self._running: set[Call[Any]] = set()  # The calls that have a thread. The lock stays held for them.
+        self._is_ending = False  # Whether the release has begun. No function starts after that.
+        self._must_close = False  # Whether closing the lock was left to the last thread.
+
+    async def to_thread(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Calls `func(*args, **kwargs)` like `asyncio.to_thread`, and keeps the lock until `func` has ended.
+
+        A thread can't be interrupted, so `func` should call `check` before each step. If this call is cancelled, for
+        example by a timeout, `check` raises `LostError` in its context. The cancellation takes effect when `func` has
+        ended, or at once if `func` is still waiting for a thread, in which case it never starts. Other calls and the
+        task itself can go on using the lock.
+
+        Releasing the lock or leaving its block tells all remaining threads to stop in the same way, and waits for them.
+        If a block is left through `KeyboardInterrupt` or `SystemExit`, the last thread releases the lock instead.
+
+        An exception that `func` raises after it was told to stop goes to the `quorate_client` logger, unless it came
+        from `check`. Work that is run by `once` can't succeed if one of its calls was cancelled or left running.
+
+        Raises the exception of `func`, or that of `check` if the work has to stop before `func` starts.
+        """
+        if self._is_ending:
+            raise self._release_error()
+
+        call = Call(self, partial(func, *args, **kwargs))
+        self._unfinished_calls += 1
+        try:
+            await asyncio.to_thread(self._run, call)
+        except BaseException as error:
+            call.abandon()
+            # Waiting here also keeps the task's other locks, and keeps a retry from running beside this thread.
+            if isinstance(error, asyncio.CancelledError) and call in self._running:
+                await join([call])
+            raise
+        self._unfinished_calls -= 1
+        return call.result()
+
+    def check(self) -> float:
+        """Like `quorate_client.Lock.check`. It also raises `LostError` in a thread whose `to_thread` was cancelled."""
+        call = current_call.get()
+        if call is not None and call.lock is not self:
+            call = None
+
+        try:
+            if self._is_ending:
+                raise self._release_error()
+            left = super().check()
+            if call is not None and call.is_abandoned:
+                raise LostError(f"the thread under {self.key!r} has to stop: its call was cancelled", "cancelled")
+            return left
+        except (LostError, TimeoutError) as error:
+            if call is not None:
+                call.cue = error
+            raise
+
     async def release(self) -> bool:
-        """Releases the lock early, like `quorate_client.Lock.release`. Cancellation also releases it."""
+        """Releases the lock early, like `quorate_client.Lock.release`. Cancellation also releases it.
+
+        It first tells the threads of `to_thread` to stop, and waits for them.
+        """
         try:
             return bool(await self._release(_LoopWaiter()))
         finally:
             self._close()
+
+    def _release_error(self) -> LostError:
+        self._interrupt("it was released")
+        return self._loss()
+
+    def _run(self, call: Call[Any]) -> None:
+        """Runs a call in its thread."""
+        # The call is registered before its first check. So whoever stops it either finds it here, or fails that check.
+        self._add_call(call)
+        try:
+            call.run()
+        finally:
+            self._remove_call(call)
+            call.ended.set_result(None)
+
+    @synchronized
+    def _add_call(self, call: Call[Any]) -> None:
+        self._running.add(call)
+
+    @synchronized
+    def _remove_call(self, call: Call[Any]) -> None:
+        self._running.remove(call)
+        if self._must_close:
+            self._close()
+
+    @synchronized
+    def _stop_calls(self) -> list[Call[Any]]:
+        """Tells all calls to stop, and returns those that have a thread."""
+        self._is_ending = True
+        for call in self._running:
+            call.abandon()
+        return list(self._running)
+
+    async def _release(self, waiter: Waiter, outcome: str = "") -> bool | None:
+        # A forked process has neither the lock nor the threads.
+        if os.getpid() == self._process:
+            await join(self._stop_calls())
+        return await super()._release(waiter, outcome)
+
+    @synchronized
+    def _mark_closed(self) -> None:
+        if self._stop_calls():
+            self._must_close = True
+            # The holder may now wait for this key again, which is no deadlock.
+            self._end = self._end or "it was released"
+        else:
+            super()._mark_closed()
 
 
 @asynccontextmanager
@@ -102,7 +218,9 @@ async def once(
     """Awaits `work(lock)` unless another host has done this run, like `quorate_client.once`.
 
     A cancelled run counts as interrupted, so the next host retries it. When `timeout` expires, the work is cancelled
-    and the run fails with `TimeoutError`.
+    and the run fails with `TimeoutError`. Either way, the lock is kept until the threads of `Lock.to_thread` have ended.
+    If `work` returns although such a call was cancelled or is still running, the run counts as interrupted, and this
+    raises `LostError`.
     """
 
     async def limited(held: Lock) -> None:

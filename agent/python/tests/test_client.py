@@ -26,9 +26,10 @@ import threading
 import time
 import unittest
 import warnings
+from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from pathlib import Path
 from typing import Any, Callable
 from unittest import mock
@@ -108,7 +109,7 @@ def rows(key: str, kind: str) -> Any:
     return json.loads(command("locks", "show", key, "--json"))[kind]
 
 
-def wait_for_loss(lock: Lock) -> LostError:
+def wait_for_loss(lock: Lock | aio.Lock) -> LostError:
     """Calls `check` until it raises."""
     end = time.monotonic() + TIMEOUT
     while time.monotonic() < end:
@@ -882,6 +883,332 @@ class AsyncTest(AgentTest):
                 await aio.once("job", mock.AsyncMock(side_effect=asyncio.CancelledError), due=1)
             results = await asyncio.gather(*(aio.once("job", mock.AsyncMock(), due=1) for _ in range(3)))
             self.assertEqual(sorted(results), [False, False, True])
+
+        asyncio.run(main())
+
+
+class Step:
+    """Blocking work that runs until the test ends it."""
+
+    def __init__(self, then: Callable[[], object] = lambda: None) -> None:
+        self.has_started = threading.Event()
+        self.may_end = threading.Event()
+        self._then = then
+
+    def __call__(self) -> None:
+        self.has_started.set()
+        self.may_end.wait(TIMEOUT)
+        self._then()
+
+    async def started(self) -> None:
+        await poll_until(self.has_started.is_set, "the thread starts")
+
+
+async def poll_until(check: Callable[[], bool], what: str) -> None:
+    """Like `wait_until`, but lets the event loop run, and needs none of its threads."""
+    end = time.monotonic() + TIMEOUT
+    while not check():
+        if time.monotonic() > end:
+            raise AssertionError(f"timed out waiting until {what}")
+        await asyncio.sleep(0.01)
+
+
+def outcome(key: str) -> Any:
+    """Returns the outcome of a job's last attempt."""
+    return json.loads(command("jobs", "ls", key, "--json"))["outcome"]
+
+
+class ThreadTest(AgentTest):
+    async def assert_held(self, key: str, seconds: float = 0.2) -> None:
+        with self.assertRaises(HeldError):
+            async with aio.lock(key, wait=seconds):
+                pass
+
+    def assert_free(self, key: str) -> None:
+        quorate_client.lock(key, wait=0).release()
+
+    def test_thread_gets_arguments_context_and_lock(self) -> None:
+        variable: ContextVar[str] = ContextVar("variable")
+
+        def work(lock: aio.Lock, func: str) -> list[object]:
+            seen = variable.get()
+            variable.set("thread")
+            return [func, seen, lock.token, lock.check() > 0, threading.current_thread() is threading.main_thread()]
+
+        async def main() -> None:
+            variable.set("task")
+            async with aio.lock("plain") as lock:
+                self.assertEqual(await lock.to_thread(work, lock, func="f"), ["f", "task", lock.token, True, False])
+                self.assertEqual(variable.get(), "task")
+                with self.assertRaises(ZeroDivisionError):
+                    await lock.to_thread(divmod, 1, 0)
+                # A future can't carry this exception.
+                with self.assertRaisesRegex(RuntimeError, "StopIteration"):
+                    await lock.to_thread(mock.Mock(side_effect=StopIteration))
+
+        asyncio.run(main())
+
+    def test_locks_are_renewed_until_thread_ends_however_often_task_is_cancelled(self) -> None:
+        step = Step()
+
+        async def hold() -> None:
+            async with aio.lock("outer", ttl=5) as lock, aio.lock("inner", ttl=5):
+                await lock.to_thread(step)
+
+        async def main() -> None:
+            holder = asyncio.create_task(hold())
+            await step.started()
+            for _ in range(5):
+                holder.cancel()
+                await asyncio.sleep(0.01)
+            await asyncio.gather(self.assert_held("outer", 6), self.assert_held("inner", 6))
+
+            step.may_end.set()
+            await asyncio.wait([holder])
+            self.assertTrue(holder.cancelled())
+            self.assert_free("outer")
+
+        asyncio.run(main())
+
+    def test_timeout_stops_only_its_own_thread_and_waits_for_it(self) -> None:
+        async def with_timeout(call: Awaitable[object], seconds: float) -> None:
+            assert sys.version_info >= (3, 11)
+            async with asyncio.timeout(seconds):
+                await call
+
+        async def main(limit: Callable[[Awaitable[object], float], Awaitable[object]]) -> None:
+            async with aio.lock("limited") as lock:
+                errors: list[LostError] = []
+                slow = Step(lambda: errors.append(wait_for_loss(lock)))
+                slow.may_end.set()
+                other = Step(lock.check)
+                calls = [asyncio.create_task(lock.to_thread(step)) for step in (slow, other)]
+                await slow.started()
+                with self.assertRaises(asyncio.TimeoutError):
+                    await limit(calls[0], 0.01)
+                self.assertRegex(str(errors[0]), "cancelled")
+
+                other.may_end.set()
+                await calls[1]
+                await lock.to_thread(lock.check)
+
+        asyncio.run(main(asyncio.wait_for))
+        if sys.version_info >= (3, 11):
+            asyncio.run(main(with_timeout))
+
+    def test_release_stops_all_threads_and_waits_for_them(self) -> None:
+        steps = [Step(), Step()]
+        locks: list[aio.Lock] = []
+
+        async def fail() -> None:
+            for step in steps:
+                await step.started()
+            raise OSError
+
+        async def hold() -> None:
+            async with aio.lock("several") as lock:
+                locks.append(lock)
+                # This leaves the other calls running.
+                await asyncio.gather(fail(), *map(lock.to_thread, steps))
+
+        async def main() -> None:
+            holder = asyncio.create_task(hold())
+            await steps[0].started()
+            await asyncio.to_thread(wait_for_loss, locks[0])
+            for step in steps:
+                holder.cancel()
+                await self.assert_held("several")
+                self.assertFalse(holder.done())
+                step.may_end.set()
+            await asyncio.wait([holder])
+            self.assertTrue(holder.cancelled())
+            quorate_client.lock("several", wait=15).release()
+
+        asyncio.run(main())
+
+    def test_lock_is_held_until_thread_ends_when_event_loop_ends(self) -> None:
+        def work(lock: aio.Lock) -> None:
+            wait_for_loss(lock)
+            self.assertRaises(HeldError, quorate_client.lock, "ending", wait=0.2)
+            verified.set()
+
+        async def hold() -> None:
+            async with aio.lock("ending") as lock:
+                step = Step(lambda: work(lock))
+                step.may_end.set()
+                steps.append(step)
+                await lock.to_thread(step)
+
+        async def main() -> asyncio.Task[None]:
+            holder = asyncio.create_task(hold())
+            await poll_until(lambda: bool(steps), "the lock is held")
+            await steps.pop().started()
+            return holder
+
+        steps: list[Step] = []
+        verified = threading.Event()
+        asyncio.run(main())
+        self.assertTrue(verified.is_set())
+        self.assert_free("ending")
+
+    def test_thread_releases_lock_when_block_could_not_wait(self) -> None:
+        step = Step()
+
+        async def main() -> None:
+            with self.assertRaises(SystemExit):
+                async with aio.lock("left", ttl=30) as lock:
+                    call = asyncio.create_task(lock.to_thread(step))
+                    await step.started()
+                    sys.exit()
+            await self.assert_held("left")
+            self.assertRaises(LostError, lock.check)
+
+            step.may_end.set()
+            await call
+            quorate_client.lock("left", wait=15).release()
+
+        asyncio.run(main())
+
+    def test_queued_call_never_starts_after_cancellation_release_or_loss(self) -> None:
+        async def cancel(lock: aio.Lock, call: asyncio.Task[Any]) -> None:
+            call.cancel()
+            await asyncio.wait([call])
+
+        async def release(lock: aio.Lock, call: asyncio.Task[Any]) -> None:
+            self.assertTrue(await lock.release())
+
+        async def revoke(lock: aio.Lock, call: asyncio.Task[Any]) -> None:
+            command("locks", "revoke", lock.key)
+            wait_for_loss(lock)
+
+        async def main(end: Callable[[aio.Lock, asyncio.Task[Any]], Awaitable[None]], error: type[BaseException]) -> None:
+            loop = asyncio.get_running_loop()
+            loop.set_default_executor(ThreadPoolExecutor(1))
+            step = Step()
+            busy = loop.run_in_executor(None, step)
+            async with aio.lock("queued", ttl=30) as lock:
+                call = asyncio.create_task(lock.to_thread(work))
+                await asyncio.sleep(0)
+                await end(lock, call)
+                self.assertFalse(busy.done())
+
+                step.may_end.set()
+                with self.assertRaises(error):
+                    await call
+
+        work = mock.Mock()
+        for end, error in (cancel, asyncio.CancelledError), (release, LostError), (revoke, LostError):
+            with self.subTest(end=end.__name__):
+                asyncio.run(main(end, error))
+                work.assert_not_called()
+
+    def test_call_is_refused_after_release(self) -> None:
+        async def main() -> None:
+            async with aio.lock("over") as lock:
+                pass
+            with self.assertRaisesRegex(LostError, "released"):
+                await lock.to_thread(self.fail)
+
+        asyncio.run(main())
+
+    def test_exception_of_abandoned_thread_is_logged_unless_check_raised_it(self) -> None:
+        def fail(lock: aio.Lock) -> None:
+            wait_for_loss(lock)
+            raise OSError("the disk is full")
+
+        def stop(lock: aio.Lock) -> None:
+            raise wait_for_loss(lock)
+
+        async def abandon(work: Callable[[aio.Lock], None], cancels: bool) -> None:
+            async with aio.lock("logged") as lock:
+                step = Step(lambda: work(lock))
+                step.may_end.set()
+                call = asyncio.create_task(lock.to_thread(step))
+                await step.started()
+                if cancels:
+                    call.cancel()
+            await asyncio.gather(call, return_exceptions=True)
+
+        with self.assertLogs("quorate_client") as logs:
+            for work, cancels in itertools.product([stop, fail], [False, True]):
+                asyncio.run(abandon(work, cancels))
+        self.assertEqual(len(logs.output), 2, logs.output)
+        for line in logs.output:
+            self.assertRegex(line, "(?s)'logged'.*Traceback.*the disk is full")
+
+    def test_run_fails_only_after_its_thread_has_ended_when_it_times_out(self) -> None:
+        def check_for_ever(lock: aio.Lock) -> None:
+            with self.assertRaisesRegex(TimeoutError, "its timeout"):
+                while True:
+                    with suppress(LostError):
+                        lock.check()
+                    time.sleep(0.01)
+            step()
+
+        async def main() -> None:
+            run = asyncio.create_task(aio.once("slow", lambda lock: lock.to_thread(check_for_ever, lock), due=1, timeout=3))
+            await step.started()
+            await self.assert_held("slow")
+
+            step.may_end.set()
+            with self.assertRaisesRegex(TimeoutError, "its timeout"):
+                await run
+
+        step = Step()
+        asyncio.run(main())
+        self.assertRaises(FailedError, quorate_client.once, "slow", Lock.check, due=1)
+
+    def test_run_succeeds_only_when_no_thread_was_abandoned(self) -> None:
+        async def start(lock: aio.Lock) -> asyncio.Task[None]:
+            step = Step(lambda: wait_for_loss(lock))
+            step.may_end.set()
+            call = asyncio.create_task(lock.to_thread(step))
+            await step.started()
+            return call
+
+        async def leaves(lock: aio.Lock) -> None:
+            await start(lock)
+
+        async def exits(lock: aio.Lock) -> None:
+            await start(lock)
+            sys.exit(0)
+
+        async def raises(lock: aio.Lock) -> None:
+            await asyncio.wait_for(await start(lock), 0.01)
+
+        async def suppresses(lock: aio.Lock) -> None:
+            with suppress(asyncio.TimeoutError):
+                await raises(lock)
+
+        async def completes(lock: aio.Lock) -> None:
+            with suppress(ZeroDivisionError):
+                await lock.to_thread(divmod, 1, 0)
+            await asyncio.gather(lock.to_thread(lock.check), lock.to_thread(lock.check))
+
+        for work in leaves, exits, suppresses:
+            with self.subTest(work=work.__name__):
+                self.assertRaisesRegex(LostError, "to_thread", asyncio.run, aio.once(work.__name__, work, due=1))
+                self.assertEqual(outcome(work.__name__), "interrupted")
+        self.assertRaises(asyncio.TimeoutError, asyncio.run, aio.once("raises", raises, due=1))
+        self.assertEqual(outcome("raises"), "failed")
+        self.assertTrue(asyncio.run(aio.once("completes", completes, due=1)))
+        self.assertEqual(outcome("completes"), "succeeded")
+
+    def test_cancelled_run_is_repeated_only_after_its_thread_has_ended(self) -> None:
+        async def main() -> None:
+            step = Step()
+            first = asyncio.create_task(aio.once("handed", lambda lock: lock.to_thread(step), due=1))
+            await step.started()
+            second = asyncio.create_task(aio.once("handed", mock.AsyncMock(), due=1))
+            for _ in range(3):
+                first.cancel()
+                await self.assert_held("handed")
+            self.assertFalse(second.done())
+
+            step.may_end.set()
+            self.assertTrue(await second)
+            await asyncio.wait([first])
+            self.assertTrue(first.cancelled())
 
         asyncio.run(main())
 
