@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
@@ -36,12 +37,16 @@ T = TypeVar("T")
 
 __all__ = ["Lock", "lock", "once"]
 
+# For each task that runs the work of `once`, the task that waits for it. They count as one holder of locks.
+_callers: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()
+
 
 class _LoopWaiter(Waiter):
     """Waits in the running event loop."""
 
     def task(self) -> object:
-        return asyncio.current_task()
+        task = asyncio.current_task()
+        return _callers.get(task, task) if task else None
 
     async def wait(self, seconds: float, stream: socket.socket | None = None, writes: bool = False) -> bool:
         loop = asyncio.get_running_loop()
@@ -217,15 +222,16 @@ async def once(
 ) -> bool:
     """Awaits `work(lock)` unless another host has done this run, like `quorate_client.once`.
 
-    A cancelled run counts as interrupted, so the next host retries it. When `timeout` expires, the work is cancelled
-    and the run fails with `TimeoutError`. Either way, the lock is kept until the threads of `Lock.to_thread` have ended.
-    If `work` returns although such a call was cancelled or is still running, the run counts as interrupted, and this
-    raises `LostError`.
+    The work runs in a task of its own. A cancelled run counts as interrupted, even if `work` catches the cancellation,
+    so the next host retries it. When `timeout` expires, the work is cancelled and the run fails with `TimeoutError`.
+
+    The lock is kept until the threads of `Lock.to_thread` have ended. If `work` returns although such a call was
+    cancelled or is still running, the run counts as interrupted, and this raises `LostError`.
     """
 
     async def limited(held: Lock) -> None:
         try:
-            await asyncio.wait_for(work(held), timeout)
+            await _run_work(held, work, timeout)
         except asyncio.TimeoutError as error:
             if held._time_limit_ms <= now_ms() + 1:
                 raise held._timeout() from error
@@ -240,3 +246,28 @@ async def once(
         return True
     finally:
         held._close()
+
+
+async def _run_work(held: Lock, work: Callable[[Lock], Awaitable[object]], timeout: float | None) -> None:
+    """Runs the work of `once` in its own task, which separates a cancellation of the run from those within the work."""
+    failure: BaseException | None = None
+
+    async def run() -> None:
+        nonlocal failure
+        _callers[asyncio.current_task()] = held._task
+        try:
+            await work(held)
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
+            # A task would pass the last two straight to the event loop, before the run is recorded.
+            failure = error
+
+    try:
+        # Unlike a task, `gather` stays cancelled if the work catches the cancellation.
+        await asyncio.gather(asyncio.wait_for(run(), timeout))
+    except asyncio.CancelledError:
+        held._interrupt("its run was cancelled")
+        if failure is None:
+            raise
+
+    if failure is not None:
+        raise failure

@@ -886,6 +886,84 @@ class AsyncTest(AgentTest):
 
         asyncio.run(main())
 
+    def test_cancelled_run_is_interrupted_however_its_work_ends(self) -> None:
+        async def main(key: str, end: Callable[[], object], timeout: float | None) -> None:
+            async def work(_: aio.Lock) -> None:
+                has_started.set()
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(1000)
+                end()
+
+            has_started = asyncio.Event()
+            run = asyncio.create_task(aio.once(key, work, due=1, timeout=timeout))
+            await has_started.wait()
+            run.cancel()
+            await run
+
+        ends: dict[type[BaseException], Callable[[], object]] = {
+            asyncio.CancelledError: lambda: None,
+            OSError: mock.Mock(side_effect=OSError),
+            LostError: sys.exit,
+        }
+        for (error, end), timeout in itertools.product(ends.items(), [None, 1000]):
+            key = f"{error.__name__}/{timeout}"
+            with self.subTest(key=key):
+                self.assertRaises(error, asyncio.run, main(key, end, timeout))
+                self.assertEqual(outcome(key), "interrupted")
+
+    def test_cleanup_of_run_is_not_cancelled_again_when_event_loop_ends(self) -> None:
+        steps = []
+
+        async def work(_: aio.Lock) -> None:
+            steps.append("start")
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1000)
+            await asyncio.sleep(0.05)
+            steps.append("cleanup")
+
+        async def main() -> asyncio.Task[bool]:
+            run = asyncio.create_task(aio.once("cleanup", work, due=1))
+            await poll_until(lambda: bool(steps), "the work starts")
+            return run
+
+        asyncio.run(main())
+        self.assertEqual((steps, outcome("cleanup")), (["start", "cleanup"], "interrupted"))
+
+    def test_run_succeeds_when_it_was_not_told_to_stop(self) -> None:
+        async def cancels_own_step(_: aio.Lock) -> None:
+            # Timeouts and task groups do this.
+            task = asyncio.current_task()
+            assert task
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1000)
+
+        async def misses_revocation(lock: aio.Lock) -> None:
+            command("locks", "revoke", lock.key)
+
+        async def exits(_: aio.Lock) -> None:
+            sys.exit(0)
+
+        for work, timeout in itertools.product([cancels_own_step, misses_revocation, exits], [None, 1000]):
+            key = f"{work.__name__}/{timeout}"
+            with self.subTest(key=key):
+                with suppress(SystemExit):
+                    asyncio.run(aio.once(key, work, due=1, ttl=30, timeout=timeout))
+                self.assertEqual(outcome(key), "succeeded")
+
+    def test_wait_in_run_is_refused_when_run_or_its_caller_holds_lock(self) -> None:
+        async def work(_: aio.Lock) -> None:
+            for key in "caller", "nested":
+                with self.assertRaises(DeadlockError):
+                    async with aio.lock(key):
+                        pass
+
+        async def main() -> None:
+            async with aio.lock("caller"):
+                self.assertTrue(await aio.once("nested", work, due=1, timeout=TIMEOUT))
+
+        asyncio.run(main())
+
 
 class Step:
     """Blocking work that runs until the test ends it."""
