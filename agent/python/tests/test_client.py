@@ -4,18 +4,22 @@
 
     cargo build -p quorate-cli
     QUORATE=../../target/debug/quorate python3 -m unittest discover tests
+
+The tests for eventlet and gevent are skipped unless those packages are installed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import importlib.util
 import itertools
 import json
 import os
 import pickle
 import random
 import re
+import resource
 import select
 import signal
 import socket
@@ -652,6 +656,69 @@ class ClientTest(AgentTest):
     def test_limits_of_agent_are_warnings(self) -> None:
         with self.assertWarnsRegex(UserWarning, "this machine only"):
             quorate_client.lock("warned").release()
+
+
+class GreenTest(AgentTest):
+    """The blocking client among green threads, and among ordinary ones for comparison."""
+
+    def take_turns(self, patch: str) -> None:
+        script = f"""
+{patch}
+import os, resource, threading, time, quorate_client
+
+# The standard `select` refuses descriptors from 1024 on.
+resource.setrlimit(resource.RLIMIT_NOFILE, (2048, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+while os.open(os.devnull, os.O_RDONLY) < 1024:
+    pass
+
+def add(agent):
+    global count
+    with quorate_client.lock("green", agent=agent, cancel=threading.Event()) as lock:
+        seen = count
+        time.sleep(0.01)
+        lock.check()
+        count = seen + 1
+
+count = 0
+agents = [quorate_client.Agent(), quorate_client.Agent(address={self.tcp.address!r}, token={self.tcp.token!r})]
+threads = [threading.Thread(target=add, args=[agent]) for agent in agents * 5]
+for thread in threads:
+    thread.start()
+for thread in threads:
+    thread.join()
+
+# Waiting for a missing agent is a wait without a socket.
+try:
+    quorate_client.lock("green", wait=0.3, agent=quorate_client.Agent({str(self.folder / "none")!r}))
+except quorate_client.UnavailableError:
+    print(count)
+"""
+        if 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 2048:
+            self.skipTest("needs 2048 open files")
+        path = os.pathsep.join([str(PACKAGE), *sys.path])
+        environment = {**os.environ, "PYTHONPATH": path, "PYTHONWARNINGS": "ignore"}
+        output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True, timeout=TIMEOUT)
+        self.assertEqual(output, "10\n")
+
+    def test_threads_take_turns(self) -> None:
+        self.take_turns("")
+
+    @unittest.skipUnless(importlib.util.find_spec("eventlet"), "needs eventlet")
+    def test_threads_take_turns_under_eventlet(self) -> None:
+        self.take_turns("import eventlet; eventlet.monkey_patch()")
+
+    @unittest.skipUnless(importlib.util.find_spec("gevent"), "needs gevent")
+    def test_threads_take_turns_under_gevent(self) -> None:
+        self.take_turns("import gevent.monkey; gevent.monkey.patch_all()")
+
+    def test_lock_works_when_select_has_no_poll(self) -> None:
+        # This is how eventlet leaves the module.
+        with mock.patch.dict(vars(select)):
+            del select.poll
+            for agent in Agent(), self.tcp:
+                with quorate_client.lock("no poll", agent=agent):
+                    self.assertRaises(HeldError, quorate_client.lock, "no poll", wait=0.1, agent=agent)
+            self.assertRaises(UnavailableError, quorate_client.lock, "k", wait=0.1, agent=Agent(str(self.folder / "none")))
 
 
 class ResponseTest(unittest.TestCase):
