@@ -123,7 +123,9 @@ def lock(key: str, *, cancel: threading.Event | None = None, **options: Unpack[O
     - `priority`: 0 (default) to 255. Requests with a higher priority go first in the queue.
     - `metadata`: strings to show with the holder, in addition to `pid` and `command`. Limited to 14 pairs and 420
       bytes, counting 3 bytes of overhead per pair.
-    - `inherit`: if `True`, forked processes can call `check`, and they keep the lock if this process dies.
+    - `inherit`: if `True`, forked processes can call `check`, and they keep the lock if this process dies. With
+      `multiprocessing`, start them from `multiprocessing.get_context("fork")` while the lock is held. No other start
+      method passes the lock on, and from Python 3.14 on, `fork` is not the default.
     - `agent`: the `Agent` that holds the lock. Default: the agent on this machine.
 
     Any exception during the wait, including one from a signal handler, removes the request from the queue. If the agent

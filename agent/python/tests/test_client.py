@@ -26,6 +26,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import textwrap
 import threading
 import time
 import unittest
@@ -456,6 +457,40 @@ class ClientTest(AgentTest):
                 os.kill(child, signal.SIGKILL)
                 client.stdout.close()
         quorate_client.lock("k", wait=15).release()
+
+    def test_multiprocessing_worker_keeps_lock_of_killed_parent_only_when_it_is_forked(self) -> None:
+        blocks = re.findall("```python\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)
+        example = next(block for block in blocks if "inherit=True" in block)
+        # Only a forked process can be given the lock itself.
+        control = example.replace('"fork"', '"forkserver"').replace("(lock,)", "(None,)")
+        header = """
+            import multiprocessing, os, time, quorate_client
+
+            def export(lock):
+                if lock:
+                    lock.check()
+                print(os.getpid(), flush=True)
+                time.sleep(1000)
+
+            if __name__ == "__main__":
+        """
+        script = self.folder / "export.py"
+        environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "PYTHONWARNINGS": "ignore"}
+
+        for program in example, control:
+            script.write_text(textwrap.dedent(header) + textwrap.indent(program, "    "))
+            with subprocess.Popen([sys.executable, script], env=environment, stdout=subprocess.PIPE) as parent:
+                assert parent.stdout
+                worker = int(parent.stdout.readline())
+                parent.kill()
+            try:
+                if program is example:
+                    self.assertRaises(HeldError, quorate_client.lock, "orders/export", wait=0.5)
+                else:
+                    quorate_client.lock("orders/export", wait=TIMEOUT).release()
+            finally:
+                os.kill(worker, signal.SIGKILL)
+            quorate_client.lock("orders/export", wait=TIMEOUT).release()
 
     def test_holder_shows_pid_and_command(self) -> None:
         with mock.patch("sys.argv", ["/opt/export.py", "--password=x"]), quorate_client.lock("shown"):
