@@ -62,8 +62,6 @@ pub(crate) enum ConsensusProblem {
     SurplusVoters(IgnoredAny),
     /// The group still grants locks.
     WitnessCopied(IgnoredAny),
-    /// The group still grants locks.
-    ClockDrifts(IgnoredAny),
     WitnessFails {
         /// A duration such as `15s`. Missing if the witness works for the coordinator.
         locks_lost_in: Option<String>,
@@ -77,7 +75,7 @@ impl ConsensusProblem {
     /// Returns whether the group grants no locks while it has this problem.
     pub(crate) fn blocks_locks(&self) -> bool {
         match self {
-            Self::SurplusVoters(_) | Self::WitnessCopied(_) | Self::ClockDrifts(_) => false,
+            Self::SurplusVoters(_) | Self::WitnessCopied(_) => false,
             Self::WitnessFails { locks_lost_in } => locks_lost_in.as_deref() == Some("0s"),
             Self::InProgress | Self::Grace | Self::Lasting(_) => true,
         }

@@ -84,9 +84,9 @@ pub(super) struct Command {
     pub(super) end: Option<End>,
     /// The signals that were forwarded to the group.
     forwarded: SigSet,
-    was_asked_to_stop: bool,
-    /// The signal that asked the remaining processes to stop after the command had exited.
-    pub(super) late_signal: Option<Signal>,
+    /// The signal with which this process was asked to stop. That includes Ctrl-C, which reaches only the command.
+    pub(super) stop_signal: Option<Signal>,
+    is_run: bool,
 }
 
 impl Command {
@@ -134,8 +134,8 @@ impl Command {
             terminal: File::open("/dev/tty").ok(),
             end: None,
             forwarded: SigSet::empty(),
-            was_asked_to_stop: false,
-            late_signal: None,
+            stop_signal: None,
+            is_run: job.is_run,
         };
 
         // In a pipeline, another program may need the terminal. The command then only gets it when it reads
@@ -152,10 +152,7 @@ impl Command {
     /// signals too.
     pub(super) fn forward(&mut self, signal: Signal) {
         if is_stop(signal) {
-            self.was_asked_to_stop = true;
-            if self.end.is_some() {
-                self.late_signal = Some(signal);
-            }
+            self.stop_signal = Some(signal);
         }
 
         if self.processes.has_group(self.group) {
@@ -194,7 +191,7 @@ impl Command {
 
         // The command was interrupted, so the next holder would repeat work that may still be running in
         // other sessions.
-        if self.was_asked_to_stop && end != End::Code(0) {
+        if self.stop_signal.is_some() && (self.is_run || end != End::Code(0)) {
             self.processes.stop_other_sessions();
         }
 
@@ -219,7 +216,7 @@ impl Command {
             && had_terminal
             && !self.forwarded.contains(signal)
         {
-            self.was_asked_to_stop = true;
+            self.stop_signal = Some(signal);
             let _ = killpg(getpgrp(), signal);
         }
     }
@@ -261,12 +258,6 @@ impl Command {
             let _ = mask.thread_set_mask();
         }
         changed
-    }
-
-    /// Returns whether this process was asked to stop, either by a signal or by Ctrl-C, which reaches only
-    /// the command.
-    pub(super) const fn was_asked_to_stop(&self) -> bool {
-        self.was_asked_to_stop
     }
 
     /// Returns whether SIGTSTP was forwarded since the last call.

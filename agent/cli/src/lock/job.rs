@@ -40,6 +40,9 @@ pub(crate) struct Job {
     /// Whether the reasons for a wait are left out, even without `quiet`.
     #[arg(skip)]
     pub(super) waits_silently: bool,
+    /// Whether the command is a job's run, which another host repeats if this one is asked to stop.
+    #[arg(skip)]
+    pub(super) is_run: bool,
     /// Whether the lock is passed on to a waiter that only records a finished run.
     #[arg(skip)]
     pub(super) gives_way: bool,

@@ -34,10 +34,13 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Put the same line in every host's crontab. One host runs the command while the others \
-wait. If that host dies, loses the lock or is asked to stop before the command succeeds, another host \
-retries the run. Once the run has succeeded, the others exit silently with 0.
+wait. If that host dies, loses the lock or is asked to stop while the command runs, another host \
+retries the run, whatever the exit code. Once the run has succeeded, the others exit silently with 0.
 
-The host that runs the command exits with the command's exit code (128 + n if it was killed by signal n). \
+If the line has |, > or &&, wrap it in sh -c, or the hosts that skip the run still execute the rest:
+  quorate once backup -- sh -c 'pg_dump shop | gzip > /backups/shop.gz'
+
+The host that runs the command exits with the command's exit code (128 + n if signal n stopped it). \
 Other exit codes:
   1    the lock was still held when --wait ran out or the next run was due
   64   invalid arguments, or the lock is held by the `quorate lock` that started this command
@@ -83,11 +86,11 @@ impl Once {
 
         // After `--timeout`, the run has failed regardless of how the command exited.
         if !outcome.timed_out {
+            if outcome.stop_signal.is_some() {
+                return INTERRUPTED;
+            }
             if outcome.command == End::Code(0) {
                 return SUCCEEDED;
-            }
-            if outcome.asked_to_stop {
-                return INTERRUPTED;
             }
         }
 
@@ -116,6 +119,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
     let mut job = args.job.clone();
     // Most hosts wait and then skip the run, and cron would mail every line of output.
     job.waits_silently = true;
+    job.is_run = true;
     job.gives_way = true;
 
     exit(&job, args.conflict_exit_code, async {
@@ -131,10 +135,9 @@ pub(crate) fn run(args: &Once) -> ExitCode {
         let not_started = with_error(FAILED_WITH_RETRY, "the command could not be started");
         let mut outcome = held.run(&env, &not_started).await?;
 
-        // The exit code does not reflect other processes that the signal terminated, such as the last one in
-        // a pipeline.
+        // A command that was asked to stop may have stopped halfway, whatever its exit code.
         if outcome.command == End::Code(0)
-            && let Some(signal) = outcome.late_signal
+            && let Some(signal) = outcome.stop_signal
         {
             outcome.command = End::Code(128 + signal as u8);
         }

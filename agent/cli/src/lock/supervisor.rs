@@ -19,8 +19,10 @@ const PATIENCE_MS: u64 = 5000;
 const MAX_NAMES: usize = 5;
 /// How long to wait for the agent's answer before a suspended command is continued.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long after the command's failure a signal to this process still counts as the cause.
+/// How long after the command's end a signal to this process still counts as the cause.
 const SIGNAL_DELAY: Duration = Duration::from_millis(100);
+/// A run that exits with 0 sooner than this, in milliseconds, is not worth that delay.
+const LONG_RUN_MS: u64 = 500;
 
 /// The reason given for a lost lock if it was the watchdog that stopped the command.
 const PAUSED: &str = "this process was paused for too long";
@@ -35,10 +37,8 @@ pub(crate) struct Outcome {
     pub(crate) late: bool,
     /// Whether the command had to stop because of `--timeout`.
     pub(crate) timed_out: bool,
-    /// Whether this process was asked to stop before the command exited, or at the same time.
-    pub(crate) asked_to_stop: bool,
-    /// The signal that asked the remaining processes to stop after the command had exited.
-    pub(crate) late_signal: Option<Signal>,
+    /// The signal that asked this process to stop before the work had ended, or at the same time.
+    pub(crate) stop_signal: Option<Signal>,
 }
 
 /// Watches the command and its lease.
@@ -54,6 +54,7 @@ pub(super) struct Supervisor<'a, 'job> {
     time_limit: Plan,
     /// Whether `time_limit` took effect before the command ended.
     timed_out: bool,
+    started_at: u64,
     /// When the command exited, or when this process began to stop it.
     ending_since: Option<u64>,
     /// Whether the remaining processes have been reported.
@@ -79,6 +80,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             signals,
             watchdog,
             stopping: None,
+            started_at: now_ms(),
             ending_since: None,
             has_reported: false,
         }
@@ -142,8 +144,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             lost,
             late,
             timed_out: self.timed_out,
-            asked_to_stop: self.command.was_asked_to_stop(),
-            late_signal: self.command.late_signal,
+            stop_signal: self.command.stop_signal,
         }
     }
 
@@ -154,8 +155,9 @@ impl<'a, 'job> Supervisor<'a, 'job> {
         let remained_ms = self
             .ending_since
             .map_or(0, |since| now_ms().saturating_sub(since));
-        let may_be_cause = end != End::Code(0) || remained_ms > millis(SIGNAL_DELAY);
-        if !may_be_cause || self.command.was_asked_to_stop() {
+        let is_long_run = self.held.job.is_run && now_ms().saturating_sub(self.started_at) >= LONG_RUN_MS;
+        let may_be_cause = end != End::Code(0) || is_long_run || remained_ms > millis(SIGNAL_DELAY);
+        if !may_be_cause || self.command.stop_signal.is_some() {
             return;
         }
 

@@ -211,11 +211,11 @@ fn metric(agent: &Agent, name: &str) -> u64 {
 }
 
 #[test]
-fn run_is_repeated_when_wrapper_is_asked_to_stop_and_job_does_not_succeed() {
-    for (script, is_repeated) in [
-        ("", true),
-        ("trap 'exit 3' TERM;", true),
-        ("trap 'exit 0' TERM;", false),
+fn run_is_repeated_when_wrapper_is_asked_to_stop_whatever_the_job_returns() {
+    for (script, code) in [
+        ("", 143),
+        ("trap 'exit 3' TERM;", 3),
+        ("trap 'exit 0' TERM;", 143),
     ] {
         let folder = Folder::new();
         let agent = Agent::dev(&folder);
@@ -223,17 +223,20 @@ fn run_is_repeated_when_wrapper_is_asked_to_stop_and_job_does_not_succeed() {
         let mut first = once(&agent, &["--due=60"], &script).spawn().expect("a command");
         wait_until("the job runs", || folder.path("began").exists());
         send_signal("TERM", first.id().to_string());
-        assert_eq!(first.wait().expect("an exit code").success(), !is_repeated);
-        assert_eq!(jobs(&agent, &[]).1.contains("interrupted"), is_repeated);
-        let expected = if is_repeated { ran(0) } else { SKIPPED };
-        assert_eq!(run(&agent, &["--due=60"], "echo ran"), expected, "{script}");
+        assert_eq!(first.wait().expect("an exit code").code(), Some(code), "{script}");
+        assert!(jobs(&agent, &[]).1.contains("interrupted"), "{script}");
+        assert_eq!(run(&agent, &["--due=60"], "echo ran"), ran(0), "{script}");
     }
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn stop_signal_ends_all_work_and_is_no_success_when_work_runs_beside_command() {
-    for script in ["sh work &", "setsid --wait sh work; true"] {
+    for script in [
+        "sh work &",
+        "setsid --wait sh work; true",
+        "trap 'exit 0' TERM; setsid sh work & wait",
+    ] {
         let folder = Folder::new();
         let agent = Agent::dev(&folder);
         let work = "sleep 1; echo $$ > tmp; mv tmp pid; exec sleep 100";

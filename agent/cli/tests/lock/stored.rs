@@ -19,6 +19,12 @@ const VERSION_0_2: &str = "quorate/1 group=fad8f5678f23f5766b7db30885d26746.0/1 
     number=3 seats=fad8f5678f23f5766b7db30885d26746@127.0.0.1:5000 \
     runs=jobs/failed,6b3c1660,6649046318d80,0,,;jobs/a%20b,6b3c1660,6649046318d7f,0,+,6b40fb05;\
     jobs/removed,,6649046318d83,6649046318d83,,;jobs/open,,0,0,,,f6b3c1660;";
+/// Written by version 0.3, with the same jobs.
+const VERSION_0_3: &str = "quorate/1 group=f8dbfa9da58c8c9e5ecd6990157cab30.0/1 term=1 \
+    write=130a2a722e5d79e826e3772afdbb4c49 hold_ms=0 ceiling=1799566317645392 leader=alpha cluster=quorate \
+    number=2 seats=f8dbfa9da58c8c9e5ecd6990157cab30@127.0.0.1:5000 \
+    runs=jobs/failed,6b3c1660,0,0,,;jobs/a%20b,6b3c1660,0,0,+,+71d8c;\
+    jobs/open,,1,0,,,f6b3c1660;jobs/removed,6b4333ed.11e5d,0,;";
 
 /// Starts an agent on a record, checks that it knows the record's job, and returns it with its first token.
 fn open(folder: &Folder, record: &str) -> (Agent, u64) {
@@ -59,17 +65,22 @@ fn record_of_version_0_1_keeps_its_jobs_and_its_ceiling() {
 }
 
 #[test]
-fn record_of_version_0_2_keeps_its_jobs_and_its_ceiling() {
-    let folder = Folder::new();
-    let (agent, token) = open(&folder, VERSION_0_2);
-    assert!(token > 1_799_420_677_263_311, "{token}");
+fn records_of_versions_0_2_and_0_3_keep_their_jobs_and_their_ceilings() {
+    for (record, ceiling) in [
+        (VERSION_0_2, 1_799_420_677_263_311),
+        (VERSION_0_3, 1_799_566_317_645_392),
+    ] {
+        let folder = Folder::new();
+        let (agent, token) = open(&folder, record);
+        assert!(token > ceiling, "{token}");
 
-    let jobs = agent.request("GET", "/v1/jobs", "");
-    assert!(
-        jobs.contains("jobs/failed") && jobs.contains("jobs/open"),
-        "{jobs}"
-    );
-    assert!(!jobs.contains("jobs/removed"), "{jobs}");
+        let jobs = agent.request("GET", "/v1/jobs", "");
+        assert!(
+            jobs.contains("jobs/failed") && jobs.contains("jobs/open"),
+            "{jobs}"
+        );
+        assert!(!jobs.contains("jobs/removed"), "{jobs}");
+    }
 }
 
 #[test]
