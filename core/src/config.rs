@@ -270,11 +270,11 @@ config! {
     /// may still be valid. With `voters` or `cluster_size`, all nodes need the same value. Otherwise the
     /// coordinator caps leases at its own value.
     max_ttl: Duration = secs(30),
-    /// Maximum drift of this node's clock, in thousandths (10 is 1 %). 1 to 100, default 10. Locks are
-    /// exclusive only while every node's clock stays within its bound. On Linux, NTP does not affect the
-    /// clock that quorate's runtimes use. A node allows for more drift while
-    /// [its wall clock disagrees](crate::ConsensusProblem::ClockDrifts) with that clock.
-    drift_permille: u16 = 10,
+    /// Maximum drift of this node's clock, in thousandths (50 is 5 %). 1 to 100, default 50. Locks are
+    /// exclusive only while every node's clock stays within its bound. The node shortens its own leases by this
+    /// much, and lengthens its waits for those of others. A virtual machine's clock can be off by several percent.
+    /// On Linux, NTP neither disturbs nor corrects the clock that quorate's runtimes use.
+    drift_permille: u16 = 50,
 
     /// Lease duration for lock requests that do not set one, 1 s to `max_ttl`. Default `None`, which means
     /// 15 s, or `max_ttl` if that is shorter.

@@ -33,7 +33,7 @@ use crate::config::{Config, LockMode, Role};
 use crate::context::{BadFrame, Context};
 use crate::crypto::{Rng, Stream};
 use crate::event::LeaveReason;
-use crate::locks::{Backlog, Drift, LockLimits, Service};
+use crate::locks::{Backlog, LockLimits, Service};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, Term, codec};
 use crate::stats::DropReason;
 use crate::status::{ConsensusStatus, Member};
@@ -139,7 +139,6 @@ impl Wakeup {
 #[derive(Debug)]
 pub(crate) struct Participant {
     locks: Service,
-    drift: Drift,
     started: Instant,
     rng: Rng,
     cluster: ClusterView,
@@ -170,7 +169,6 @@ impl Participant {
 
         Self {
             locks: Service::new(raft, limits, now, wall),
-            drift: Drift::new(config.drift_permille, now, wall),
             started: now,
             rng: Rng::new(seed, Stream::Consensus),
             cluster: ClusterView::default(),
@@ -190,15 +188,8 @@ impl Participant {
     }
 
     /// Sets the wall clock's reading at `now`.
-    pub(crate) fn set_wall(&mut self, now: Instant, wall: WallTime) {
+    pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.locks.set_wall(now, wall);
-
-        self.drift.compare(now, wall);
-        let drift_permille = self.drift.permille();
-        if drift_permille != self.locks.limits().drift_permille {
-            self.locks.set_drift(now, drift_permille);
-            self.calls.client.set_drift(drift_permille);
-        }
     }
 
     /// Handles a newly opened session with a peer.
@@ -616,7 +607,6 @@ impl Participant {
             client: &self.calls.client,
             witness: &self.witness,
             reports: &self.reports,
-            drift: &self.drift,
         };
         status::status(view!(self, now, config), &sources, describe)
     }

@@ -63,7 +63,7 @@ use alloc::vec::Vec;
 use audiences::Audiences;
 use broadcasts::{Broadcast, Broadcasts};
 use bytes::Bytes;
-use calls::Submission;
+use calls::{LastCasts, Submission};
 use core::cmp::Reverse;
 use core::net::SocketAddr;
 use frame::{CallResult, Lost, STATUS_OK, encode_answer};
@@ -148,14 +148,6 @@ struct MemoryUser<K> {
     key: K,
 }
 
-/// The point at which this node began preparing to leave.
-#[derive(Clone, Copy, Debug)]
-struct LeaveStart {
-    at: Instant,
-    /// The latest message at that time.
-    last_id: MessageId,
-}
-
 /// A node's messaging component. It keeps state only for this node and for members.
 #[derive(Debug)]
 pub(crate) struct Messaging {
@@ -175,7 +167,7 @@ pub(crate) struct Messaging {
     /// have missed it.
     has_abandoned_broadcast: bool,
     last_id: MessageId,
-    leave_start: Option<LeaveStart>,
+    leave_start: Option<LastCasts>,
 }
 
 impl Messaging {
@@ -610,12 +602,19 @@ impl Messaging {
     /// Sends the leave notices. Returns until when the node has to stay, unless an input ends the wait
     /// earlier.
     pub(crate) fn prepare_leave(&mut self, cx: &mut Context<'_>, members: &[NodeId]) -> Instant {
-        let start = *self.leave_start.get_or_insert(LeaveStart {
-            at: cx.now,
+        let start = *self.leave_start.get_or_insert(LastCasts {
             last_id: self.last_id,
+            progress_at: cx.now,
         });
 
-        let notice_deadline = start.at + NOTICE_TIME;
+        // Wait only for casts from before the first call, so that a task that keeps casting cannot hold the
+        // node up.
+        let peers = self.peers.values_mut();
+        let progress_at = peers
+            .filter_map(|entry| entry.peer.follow_last_casts(start))
+            .max();
+
+        let notice_deadline = start.progress_at + NOTICE_TIME;
         if cx.now < notice_deadline {
             let mut all_confirmed = true;
             for &id in members {
@@ -626,17 +625,7 @@ impl Messaging {
             }
         }
 
-        // Wait only for casts from before the first call, so that a task that keeps casting cannot hold the
-        // node up.
-        let has_casts = self
-            .peers
-            .values()
-            .any(|entry| entry.peer.calls().has_casts(start.last_id));
-        if has_casts {
-            start.at + cx.config.message_timeout
-        } else {
-            cx.now
-        }
+        progress_at.map_or(cx.now, |at| at + cx.config.message_timeout)
     }
 
     /// Fails all outgoing messages because this node is leaving. The application can still read and answer

@@ -102,7 +102,7 @@ pub enum DriverError {
     #[error("the UDP socket failed permanently: {0}")]
     Socket(Arc<io::Error>),
     /// The driver's task was dropped: its runtime was shut down, or the task panicked.
-    #[error("the runtime ended before `Cluster::shutdown` was called, or the node panicked")]
+    #[error("the runtime ended before `Cluster::shutdown` had returned, or the node panicked")]
     Aborted,
 }
 
@@ -291,7 +291,8 @@ pub enum WorkError {
     #[error("{0}")]
     Invalid(String),
     /// The lock was lost, or its lease was about to expire without a renewal. The work was either dropped
-    /// before it completed, or finished too late.
+    /// before it completed, or finished too late. A job's work may also have returned after it was
+    /// [told to finish](crate::Job::once).
     #[error("work stopped because the lock was lost: {0}")]
     Lost(LostReason),
     /// The node stopped without a shutdown. Contains the message of its [`DriverError`].
@@ -396,9 +397,6 @@ pub enum JobError<E = Infallible> {
     #[error("the work failed: {0}")]
     Failed(E),
     /// The job's work completed, but the cluster did not record it in time. Another replica may run it again.
-    ///
-    /// This also happens if a [`Lease`](crate::Lease) outlives the work by more than 1 s. The run is then
-    /// recorded when that lease is dropped.
     #[error("the work finished, but may not have been recorded, so another replica may repeat it")]
     NotRecorded,
 }
@@ -603,7 +601,8 @@ impl RequestError {
         &self.destination.topic
     }
 
-    /// Returns the entity's key, or `None` if the request was for a leader or a shard.
+    /// Returns the entity's key, or `None` if the request was for a leader or a shard. A key that is too long is
+    /// cut off at the limit.
     pub fn key(&self) -> Option<&str> {
         self.destination.key.as_deref()
     }

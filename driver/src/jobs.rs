@@ -31,7 +31,7 @@ use open_runs::Reporter;
 pub(crate) use open_runs::blocked_jobs;
 use quorate_core::LockError as Refusal;
 use quorate_core::internal::{Backoff, RunQuery, RunState};
-use quorate_core::{Duration, Instant};
+use quorate_core::{Duration, Instant, LockId, LockMode};
 use record::Record;
 pub use record::RunOutcome;
 pub use run_now::RunNowError;
@@ -43,8 +43,22 @@ use step::{Event, Settings, View, step};
 /// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the
 /// meantime.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// The longest time for which a holder waits until the witness has its job's record.
+const WITNESS_WAIT: Duration = Duration::from_secs(5);
 
 impl Cluster {
+    /// Returns whether the jobs' records outlast this process in a witness.
+    fn stores_runs(&self) -> bool {
+        self.config().locks.mode() == LockMode::Witness && !self.is_in_one_process()
+    }
+
+    /// Waits until the witness has the record that was written under this lock. Cancel safe.
+    async fn await_stored(&self, lock: LockId) {
+        // A witness that is unavailable must not stop the jobs.
+        self.timeout(WITNESS_WAIT, self.read_run(RunQuery::Stored(lock)))
+            .await;
+    }
+
     /// Reads a job's record. Cancel safe.
     async fn read_run(&self, query: RunQuery) -> Result<RunState, Refusal> {
         let read = self.call(|slot| Command::Lock(LockCommand::ReadRun(query, slot)));

@@ -40,9 +40,10 @@ pub(crate) fn name_of(node: &Node, id: NodeId) -> Option<String> {
 }
 
 /// Formats an application's error, followed by its sources.
-pub(crate) fn with_sources(error: &(dyn Error + 'static)) -> String {
-    let chain = successors(Some(error), |&error| error.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+pub(crate) fn with_sources(error: &dyn Error) -> String {
+    let mut texts = vec![error.to_string()];
+    texts.extend(successors(error.source(), |&error| error.source()).map(ToString::to_string));
+    texts.join(": ")
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
@@ -80,6 +81,10 @@ pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
         Ok(()) => info!(target: CLUSTER, %node, "node stopped"),
         Err(error) => warn!(target: CLUSTER, %node, %error, "node stopped unexpectedly"),
     }
+}
+
+pub(crate) fn shutdown_cut_short(node: NodeId) {
+    info!(target: CLUSTER, %node, "node stopped with its runtime, during its shutdown");
 }
 
 /// Logs a node's cluster events.

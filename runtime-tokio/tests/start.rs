@@ -295,6 +295,39 @@ fn lock_is_left_to_expire_when_runtime_shuts_down() {
     assert!(!record.is_released());
 }
 
+#[test]
+fn lock_is_renewed_for_a_thread_that_outlasts_the_shutdown_or_the_runtime() {
+    for calls_shutdown in [false, true] {
+        let record = SharedRecord::released();
+        let (runtime, cluster, guard) = start_holder(&record);
+        let ttl = Duration::from_secs(5);
+        runtime.block_on(guard.set_ttl(ttl)).unwrap();
+        let lease = guard.lease();
+        drop(guard);
+
+        if calls_shutdown {
+            runtime.block_on(cluster.shutdown());
+        }
+        drop(runtime);
+
+        // Only a renewal makes the remaining time grow.
+        let mut before = lease.remaining();
+        wait_until(|| std::mem::replace(&mut before, lease.remaining()) + ttl / 10 < before);
+        assert!(!lease.is_held() && !record.is_released());
+
+        drop(lease);
+        wait_until(|| record.is_released());
+    }
+}
+
+fn wait_until(mut condition: impl FnMut() -> bool) {
+    let began = std::time::Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < Duration::from_secs(60));
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 /// Nodes that left one after the other would wait for those that hold a lock, which stop at once.
 #[test]
 fn test_nodes_do_not_leave_when_runtime_shuts_down() {

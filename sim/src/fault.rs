@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Maximum clock drift that the default settings allow in either direction, in parts per million.
-pub(crate) const MAX_DRIFT: i32 = 10_000;
+pub(crate) const MAX_DRIFT: i32 = 50_000;
 
 /// A machine in the simulated cluster, numbered from 0. It keeps its home address and its clocks when its
 /// process is replaced.
@@ -536,7 +536,7 @@ impl FaultKind {
         "max-ttl",
     ];
 
-    /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a
+    /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 5 %, a
     /// slewed wall clock, a process with different settings, a deleted or copied record, or a running process
     /// that changes its address. An attacker who replays datagrams from its own address also counts, because
     /// peers can come to use that address for a process.

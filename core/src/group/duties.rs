@@ -19,9 +19,10 @@ use crate::base::Instant;
 use crate::config::{Config, LockMode};
 use crate::context::Context;
 use crate::event::{AbandonReason, ClusterEvent};
-use crate::locks::Actions;
+use crate::locks::{Actions, LockId};
 use crate::log::debug;
 use crate::raft::{BootstrapError, Replica, SeatChange};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Borrows a participant's [`View`]. Unlike a method, this leaves the other fields free to be mutated.
@@ -413,12 +414,12 @@ impl Participant {
     }
 
     /// Starts leaving. The node may send LEAVE once [`can_leave`](Self::can_leave) returns `true`.
-    pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn leave(&mut self, cx: &mut Context<'_>, kept: &BTreeSet<LockId>) {
         let now = cx.now;
         self.leaving = Some(Leaving::new(now));
         self.withdraw(cx);
 
-        self.with_client(cx, |client, actions| client.leave(now, actions));
+        self.with_client(cx, |client, actions| client.leave(now, kept, actions));
         self.run_client_timers(cx);
 
         self.gossip.announcer.announce_news(now);

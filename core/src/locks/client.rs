@@ -33,6 +33,7 @@ use super::outcome::LostReason;
 use super::runs::{RunBatch, Runs};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, earliest};
 use acquires::Acquires;
+use alloc::collections::BTreeSet;
 use leases::LocalLeases;
 use link::Link;
 use queries::Queries;
@@ -63,16 +64,11 @@ impl Client {
     pub fn new(limits: LockLimits) -> Self {
         let mut client = Self {
             max_ttl: limits.max_ttl,
+            leases: LocalLeases::new(limits.drift_permille),
             ..Self::default()
         };
-        client.set_drift(limits.drift_permille);
         client.records.set_room(limits.room_for_runs() as usize);
         client
-    }
-
-    /// Sets the drift that leases allow for from their next grant or renewal on.
-    pub(crate) const fn set_drift(&mut self, drift_permille: u16) {
-        self.leases.set_drift(drift_permille);
     }
 
     /// Sets the leader that receives the calls, or `None` if it is unknown.
@@ -173,9 +169,10 @@ impl Client {
         self.leases.abandon(Some(group), reason, out);
     }
 
-    /// Tells all holders to stop, and fails all requests. The node leaves once the locks are released.
-    pub fn leave(&mut self, now: Instant, out: &mut Actions) {
-        self.leases.stop_all(LostReason::Leaving, out);
+    /// Tells all holders to stop except those of the `kept` locks, and fails all requests. The node leaves once all
+    /// locks are released.
+    pub fn leave(&mut self, now: Instant, kept: &BTreeSet<LockId>, out: &mut Actions) {
+        self.leases.leave(kept, out);
         self.acquires
             .fail_all(now, LockError::Leaving, &mut self.link, out);
         self.queries

@@ -275,21 +275,6 @@ impl Leases {
         debug_assert!(self.due.len() <= self.deadlines.len(), "a lease is due once");
     }
 
-    /// Moves each deadline that has not passed by this many thousandths of its lease's full length.
-    pub(super) fn widen(&mut self, now: Instant, table: &Table, permille: u16) {
-        let running: Vec<_> = self
-            .due
-            .iter()
-            .filter(|(until, _)| *until > now)
-            .copied()
-            .collect();
-        for (until, token) in running {
-            let ttl = table.holder(token).map_or(0, |(_, holder)| holder.ttl);
-            let added = Duration::from_micros(u64::from(ttl) * u64::from(permille));
-            self.extend(token, until + added);
-        }
-    }
-
     /// Forgets a token that has been freed. Returns whether this leader had appended its end.
     fn remove_token(&mut self, key: &Key, token: Token) -> bool {
         if let Some(until) = self.deadlines.remove(&token) {

@@ -85,6 +85,12 @@ impl Default for LockLimits {
 }
 
 impl LockLimits {
+    /// Returns the default limits with a margin of 1 %, which keeps the times in tests easy to read.
+    #[cfg(test)]
+    pub(super) fn with_small_drift() -> Self {
+        Self::new(&Config::default().drift_permille(10))
+    }
+
     pub(crate) fn new(config: &Config) -> Self {
         // Every duration that the configuration allows fits.
         let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);

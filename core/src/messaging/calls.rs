@@ -127,6 +127,15 @@ struct Gap {
     calls: usize,
 }
 
+/// The casts that a leaving node waits for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastCasts {
+    /// The node's latest message when it began to prepare for leaving.
+    pub(super) last_id: MessageId,
+    /// That time, or when the peer last answered one of them.
+    pub(super) progress_at: Instant,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     calls: RisingMap<MessageId, Call>,
@@ -139,6 +148,7 @@ pub(super) struct Calls {
     submitted: u64,
     /// The latest loss of each topic, until it is reported.
     gaps: BTreeMap<Bytes, Gap>,
+    last_casts: Option<LastCasts>,
 }
 
 impl Calls {
@@ -425,6 +435,13 @@ impl Calls {
             return;
         }
 
+        if let Some(casts) = &mut self.last_casts
+            && id <= casts.last_id
+            && call.is_some_and(|call| call.kind == MessageKind::Cast)
+        {
+            casts.progress_at = scope.cx.now;
+        }
+
         // The answer can overtake the acknowledgement, which the lane is still waiting for.
         self.on_arrival(id);
         self.end(scope, id, answer);
@@ -542,11 +559,14 @@ impl Calls {
         self.arrived > 0
     }
 
-    /// Returns whether a cast up to this id has departed, but has not been queued by the peer yet.
-    pub(super) fn has_casts(&self, last: MessageId) -> bool {
+    /// Returns when the last casts last made progress, or `None` if the peer has queued all that have departed.
+    /// `start` only matters in the first call.
+    pub(super) fn follow_last_casts(&mut self, start: LastCasts) -> Option<Instant> {
+        let casts = *self.last_casts.get_or_insert(start);
         self.calls
             .iter()
-            .take_while(|&(&id, _)| id <= last)
+            .take_while(|&(&id, _)| id <= casts.last_id)
             .any(|(_, call)| call.kind == MessageKind::Cast && call.deadline == Instant::FAR_FUTURE)
+            .then_some(casts.progress_at)
     }
 }

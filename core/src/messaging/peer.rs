@@ -4,7 +4,7 @@ mod streams;
 
 use super::audiences::Audiences;
 use super::broadcasts::Broadcasts;
-use super::calls::{CallScope, CallState, Calls, Submission};
+use super::calls::{CallScope, CallState, Calls, LastCasts, Submission};
 use super::delivered::{Delivered, Delivery, MAX_DELIVERED};
 use super::frame::{
     Ack, Begin, Fragment, Head, LaneId, Lost, Mark, NoRoom, Open, Opened, Refused, Skip, Stale,
@@ -98,6 +98,10 @@ impl Peer {
 
     pub(super) const fn calls(&self) -> &Calls {
         &self.calls
+    }
+
+    pub(super) fn follow_last_casts(&mut self, start: LastCasts) -> Option<Instant> {
+        self.calls.follow_last_casts(start)
     }
 
     pub(super) const fn streams(&self) -> &Streams {

@@ -148,7 +148,8 @@ impl Node {
     /// When a node simply leaves, a member can't tell whether a request in flight has run, because the answer
     /// may have been lost. The node therefore first sends each member a *leave notice*. The member stops
     /// sending it keyed requests, and confirms the notice once all earlier ones have been answered. The node
-    /// waits up to 1 s for that, and up to `message_timeout` for casts sent before the first call.
+    /// waits up to 1 s for that. It also waits for the casts that were sent before the first call, until none of them
+    /// has arrived for `message_timeout`.
     pub fn prepare_leave(&mut self, now: Instant) -> Instant {
         let members = self.member_ids();
         self.messaging.prepare_leave(context!(self, now), &members)

@@ -570,7 +570,7 @@ fn queued_lock_events_follow_shortened_lease() {
     node.events
         .extend([at_risk(a, at(20_000)), Event::Cluster(ClusterEvent::Ready)]);
     node.set_lock_ttl(at(3_000), a, Duration::from_secs(2)).unwrap();
-    let latest = at(4_980);
+    let latest = at(4_900);
     let expected = [
         renewed(a, at(4_000)),
         renewed(a, latest),

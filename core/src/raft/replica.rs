@@ -19,7 +19,7 @@ use super::log::{Log, MAX_KEPT_BYTES, Snapshot};
 use super::message::{Envelope, Message};
 use super::rules::Rules;
 use super::seats::Seats;
-use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
+use crate::base::{GroupId, Instant, NodeId, RaftId};
 use crate::log::debug;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -273,11 +273,6 @@ impl Replica {
     /// Returns the settings that all members share.
     pub const fn rules(&self) -> &Rules {
         &self.rules
-    }
-
-    /// Sets the length of the grace period, even of one that has begun.
-    pub(crate) fn set_grace(&mut self, grace: Duration) {
-        self.rules.grace = grace;
     }
 
     /// Returns the quorum of the seats at the end of the log; without a group, the quorum of a bootstrap.

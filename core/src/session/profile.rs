@@ -131,7 +131,7 @@ mod tests {
             (Config::default().locks(Locks::best_effort()), 0),
             (Config::default(), 0),
         ] {
-            let other = config.clone().max_ttl(Duration::from_secs(7)).drift_permille(50);
+            let other = config.clone().max_ttl(Duration::from_secs(7)).drift_permille(100);
             assert_eq!(reasons(&config, &other).len(), count, "{}", config.locks.mode());
         }
     }

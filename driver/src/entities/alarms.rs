@@ -23,6 +23,7 @@ use super::{Entities, MAX_KEY, log, watch_loop};
 use crate::cluster::Cluster;
 use crate::concurrent::{first_of, unless};
 use crate::error::{MessageError, WorkError};
+use crate::failures::attempt::AnyError;
 use crate::failures::loops::LoopKind;
 use crate::mailbox::holder_key;
 use crate::shared::work::end_of_loop;
@@ -31,7 +32,6 @@ use futures_util::stream::{self, StreamExt as _};
 use quorate_core::internal::Backoff;
 use quorate_core::{Duration, MessageId, NewMessage};
 use reader::Reader;
-use std::fmt::Display;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -165,15 +165,15 @@ impl<Q, R> Entities<Q, R> {
     /// # Cancel safety
     /// Dropping the future cancels the alarms that no instance has taken. Their rows remain, so a later call
     /// finds them.
-    pub fn alarms<W, F, E>(
+    pub fn alarms<W, F, E, K>(
         &self,
         request: &Q,
         query: W,
-    ) -> impl Future<Output = Result<(), WorkError>> + use<Q, R, W, F, E>
+    ) -> impl Future<Output = Result<(), WorkError>> + use<Q, R, W, F, E, K>
     where
         W: Fn(AlarmQuery) -> F,
         F: Future<Output = Result<Vec<Alarm>, E>>,
-        E: Display,
+        E: AnyError<K>,
     {
         let alarms = Alarms::new(self.clone(), request);
 
@@ -182,7 +182,7 @@ impl<Q, R> Entities<Q, R> {
             let shared = &alarms.cluster().handle.shared;
 
             // Keep going until the node has closed, because during a shutdown shards serve until their turn.
-            let work = first_of(alarms.send_all(), Reader::new(&alarms, query).run());
+            let work = first_of(alarms.send_all(), Reader::new(&alarms, query, E::describe).run());
             unless(alarms.cluster().closed(), work).await;
             end_of_loop(shared).await
         })

@@ -7,19 +7,16 @@ use super::table::{DropCause, End, Instance, InstanceId, ShardId};
 use super::task::Task;
 use crate::concurrent::{Tasks, catch_panic, first_of, unless};
 use crate::failures::attempt::{bounded, describe, panic_text};
-use crate::lease::{Borrower, Lease};
+use crate::lease::{Lease, RECALL_WAIT};
 use crate::mailbox::{Mailbox, MailboxEvent, NamedMailboxes};
 use crate::shards::shard_of;
 use crate::shared::work::Awaited;
-use crate::sync::{Mutex, lock};
 use crate::topics::{HandlerError, Inbox, InstanceGuard};
 use async_lock::SemaphoreGuard;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::StreamExt as _;
-use quorate_core::internal::Backoff;
 use quorate_core::{DeliveryError, Duration, Instant, LockMode};
-use std::collections::BTreeMap;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -30,16 +27,6 @@ const BATCH: usize = 24;
 const SLOW_STEP: Duration = Duration::from_millis(500);
 /// How often it checks whether those steps have ended.
 const SLOW_STEP_POLL: Duration = Duration::from_millis(50);
-
-/// The pause between two checks of whether the previous instance's leases are gone.
-const STRAGGLER_POLL: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
-
-/// The leases that an instance has left behind, in a thread or task that may still be writing.
-struct Straggler {
-    borrower: Borrower,
-    /// When the instance ended.
-    since: Instant,
-}
 
 /// How an instance's future ended.
 enum Exit<'a> {
@@ -73,8 +60,6 @@ pub(super) struct Shard<'a, Q, R, W> {
     id: ShardId,
     lease: Lease,
     mailboxes: NamedMailboxes,
-    /// The keys whose last instance left a lease behind.
-    stragglers: Mutex<BTreeMap<Arc<str>, Straggler>>,
 }
 
 /// The future of an instance's function. However it ends, it affects no other instance of its shard.
@@ -97,9 +82,7 @@ impl<Q, R, W, F: Future> Life<'_, Q, R, W, F> {
 
 impl<Q, R, W, F> Drop for Life<'_, Q, R, W, F> {
     fn drop(&mut self) {
-        let Shard {
-            owner, stragglers, ..
-        } = self.shard;
+        let Shard { owner, lease, .. } = self.shard;
 
         // Destructors are application code too.
         if let Err(text) = catch_panic(|| self.future.set(None)) {
@@ -107,17 +90,7 @@ impl<Q, R, W, F> Drop for Life<'_, Q, R, W, F> {
             log::entity_failed(owner.cluster(), &owner.name, self.key, &error);
         }
 
-        let borrower = &self.instance.borrower;
-        if borrower.has_loans() {
-            let mut stragglers = lock(stragglers);
-            stragglers.retain(|_, straggler| straggler.borrower.has_loans());
-
-            let straggler = Straggler {
-                borrower: borrower.clone(),
-                since: owner.cluster().instant(),
-            };
-            stragglers.insert(Arc::clone(self.key), straggler);
-        }
+        lease.end_borrower(&self.instance.borrower);
     }
 }
 
@@ -205,7 +178,6 @@ where
             id,
             lease,
             mailboxes,
-            stragglers: Mutex::default(),
         }
     }
 
@@ -243,10 +215,12 @@ where
 
     async fn run_instance(&self, key: &Arc<str>, mailbox: Mailbox) -> Exit<'_> {
         let owner = self.owner;
-        if !self.outlast_straggler(key).await {
-            // The callers retry, and so reach the shard's next lock.
-            mailbox.refuse_waiting(&DeliveryError::NoHolder);
-            return Exit::Skipped;
+        if self.lease.is_lent_to(key) {
+            // The box keeps this rare wait out of each instance's future.
+            let may_start = Box::pin(self.outlast_predecessor(key, &mailbox)).await;
+            if !may_start {
+                return Exit::Skipped;
+            }
         }
 
         let _permit = owner.permits.acquire().await;
@@ -256,7 +230,7 @@ where
 
         let running = owner.counts.begin_instance();
         let span = log::entity_span(&owner.name, key);
-        let instance = Arc::new(InstanceGuard::default());
+        let instance = Arc::new(InstanceGuard::new(Arc::clone(key)));
         let future = pin!(Some(async {
             let inbox = Inbox::for_instance(&owner.topic, mailbox, self.lease.view(), &instance);
             let result = (owner.function)(String::from(&**key), inbox).await;
@@ -288,37 +262,21 @@ where
 }
 
 impl<Q, R, W> Shard<'_, Q, R, W> {
-    /// Waits until the leases of a key's previous instance are gone. Returns `false` if the shard's lock has to
-    /// end first. Cancel safe.
-    ///
-    /// Those leases are valid for as long as the lock is. So if they outlast the time to save, the shard starts
-    /// again under a new lock, which ends them and supersedes their token.
-    async fn outlast_straggler(&self, key: &str) -> bool {
-        let owner = self.owner;
-        let cluster = owner.cluster();
-        let mut backoff = STRAGGLER_POLL;
+    /// Waits until the leases of a key's previous instance are gone. Returns `false` if this instance has to stop
+    /// first. Cancel safe.
+    async fn outlast_predecessor(&self, key: &str, mailbox: &Mailbox) -> bool {
+        let cluster = self.owner.cluster();
+        let warn = async {
+            if cluster.sleep(RECALL_WAIT).await.is_ok() {
+                log::lease_left_behind(cluster, &self.owner.name, key, self.lease.token());
+            }
+            pending().await
+        };
 
-        while let Some(since) = self.straggling_since(key) {
-            if self.lease.is_asked_to_finish() {
-                return false;
-            }
-            if since + owner.limits.finish_within <= cluster.instant() {
-                log::lease_left_behind(cluster, &owner.name, key, owner.limits.finish_within);
-                self.lease.request_finish();
-                return false;
-            }
-            if cluster.sleep(backoff.advance()).await.is_err() {
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Returns when a key's previous instance ended, if one of its leases still exists.
-    fn straggling_since(&self, key: &str) -> Option<Instant> {
-        let stragglers = lock(&self.stragglers);
-        let straggler = stragglers.get(key)?;
-        straggler.borrower.has_loans().then_some(straggler.since)
+        let stopped = poll_fn(|cx| mailbox.poll_stopped(cx, mailbox.now()));
+        unless(stopped, first_of(self.lease.returned_by(key), warn))
+            .await
+            .is_some()
     }
 
     /// Removes an instance whose future has ended. If requests are waiting in its mailbox, that leads to the
@@ -438,8 +396,8 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
 
     /// Waits for the shard's turn to save.
     ///
-    /// A slow instance would keep the whole shard closed, so the shard first waits for such instances, while
-    /// it keeps serving its other keys.
+    /// A slow instance or a lease that was left behind would keep the whole shard closed, so the shard first waits
+    /// for those, while it keeps serving its other keys.
     async fn take_turn(&self) -> SemaphoreGuard<'_> {
         let owner = self.owner;
         let cluster = owner.cluster();
@@ -448,7 +406,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
         self.mailboxes.probe_readers();
         let began_by = cluster.instant() - SLOW_STEP;
         let has_slow_step = || owner.table().has_busy(self.id, began_by);
-        if !has_slow_step() {
+        if !has_slow_step() && self.lease.left_behind().is_empty() {
             return turn;
         }
 
@@ -461,7 +419,16 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
             }
         }
 
-        owner.table().drop_busy(self.id, began_by, DropCause::Overdue);
+        // The instances that we drop may leave leases behind too, once their futures are polled.
+        if has_slow_step() {
+            owner.table().drop_busy(self.id, began_by, DropCause::Overdue);
+            let _ = cluster.sleep(SLOW_STEP_POLL).await;
+        }
+
+        // Later instances don't count, or a busy shard would never move.
+        for left in self.lease.left_behind() {
+            self.lease.returned_by(&left.key).await;
+        }
         owner.all.take_turn().await
     }
 

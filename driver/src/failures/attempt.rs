@@ -40,6 +40,37 @@ pub(crate) fn describe(error: Box<dyn Error + Send + Sync>) -> String {
     with_sources(&*error)
 }
 
+/// An error that a job or a query for alarms can return. It is logged with its [sources](Error::source).
+///
+/// That is any [`Error`], a boxed one, a string, or an `anyhow::Error`. The compiler infers `Kind`, which only keeps
+/// the implementations apart.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an error type",
+    note = "implement `std::error::Error` for it, or convert it with `.map_err(|error| error.to_string())`"
+)]
+pub trait AnyError<Kind> {
+    /// Formats the error with its sources.
+    fn describe(self) -> String;
+}
+
+impl<'a, E: Into<Box<dyn Error + 'a>>> AnyError<&'a ()> for E {
+    fn describe(self) -> String {
+        with_sources(&*self.into())
+    }
+}
+
+impl AnyError<()> for Box<dyn Error + Send + Sync + '_> {
+    fn describe(self) -> String {
+        with_sources(&*self)
+    }
+}
+
+impl AnyError<()> for Box<dyn Error + Send + '_> {
+    fn describe(self) -> String {
+        with_sources(&*self)
+    }
+}
+
 /// A `Result`. It lets [`Attempt`] avoid a parameter for the error, with which the compiler fails to prove that
 /// a loop is `Send` if that error is a boxed trait object.
 pub(crate) trait Fallible {
@@ -173,6 +204,23 @@ mod tests {
 
         let unprintable = attempt(|| ready(Err::<(), _>(())), |()| panic!("in Display"));
         assert_eq!(block_on(unprintable), Err("panic: in Display".into()));
+    }
+
+    #[test]
+    fn each_kind_of_error_keeps_its_causes() {
+        #[derive(Debug, thiserror::Error)]
+        #[error("db error")]
+        struct Failed(#[source] std::io::Error);
+
+        let failed = || Failed(std::io::Error::other("refused"));
+        for text in [
+            failed().describe(),
+            Box::<dyn Error>::from(failed()).describe(),
+            Box::<dyn Error + Send + Sync>::from(failed()).describe(),
+            "db error: refused".describe(),
+        ] {
+            assert_eq!(text, "db error: refused");
+        }
     }
 
     #[test]

@@ -25,7 +25,9 @@ pub struct FailureList {
     /// The failing shards of each set that has any, by the set's name.
     pub shards: BTreeMap<String, Failures>,
     /// The locks that a [`Lease`](crate::Lease#threads-and-tasks) still keeps a minute or more after their work has
-    /// ended, by key. Each has the time at which the work ended, and an error that names the lock's token.
+    /// ended, by key. Each has the time at which the work ended, and an error that names the lock's token. The
+    /// lease of an entity's instance is listed as `LOCK (entity KEY)`. To free either,
+    /// [revoke](crate::Cluster::revoke) that token.
     pub leases: Failures,
     /// The members that did not answer, each with the reason. Their failures are missing.
     pub unanswered: Vec<(NodeId, MessageError)>,

@@ -7,12 +7,12 @@ use super::step::{Event, Settings, Start, step};
 use crate::cluster::Cluster;
 use crate::error::{JobError, LockError, WorkError};
 use crate::failures::attempt::bounded;
-use crate::lease::{AttachedRun, Lease};
+use crate::lease::{AttachedRun, Lease, RECALL_WAIT};
 use crate::locking::LockGuard;
 use crate::sync::{Mutex, lock};
 use crate::time::{later, reported};
 use quorate_core::internal::RunRecord;
-use quorate_core::{ClusterEvent, Duration, Instant};
+use quorate_core::{ClusterEvent, Duration, Instant, LockId, LostReason};
 use std::fmt::Display;
 use std::mem;
 use std::ops::Deref;
@@ -28,6 +28,8 @@ use std::sync::Arc;
 pub struct RunGuard {
     guard: LockGuard,
     attempt: Arc<Attempt>,
+    /// Set if the caller's process may end with this run, and only a witness could then keep its record.
+    witnessed_by: Option<Cluster>,
 }
 
 /// An attempt. Its lock has it too, so that the driver can record its end if the guard is dropped or the lock is
@@ -92,7 +94,17 @@ impl RunGuard {
         });
 
         guard.attach_run(Some(Arc::<Attempt>::clone(&attempt)));
-        Self { guard, attempt }
+        Self {
+            guard,
+            attempt,
+            witnessed_by: None,
+        }
+    }
+
+    /// Marks a run that is not part of a loop.
+    pub(super) fn single(mut self, cluster: &Cluster) -> Self {
+        self.witnessed_by = cluster.stores_runs().then(|| cluster.clone());
+        self
     }
 
     pub(super) fn on_work_started(&self) {
@@ -127,11 +139,21 @@ impl RunGuard {
     /// If the future is dropped, the lock is released, and the outcome may or may not be recorded.
     ///
     /// # Limits
-    /// Without a quorum, the call returns when the lease ends.
+    /// Without a quorum, the call returns when the lease ends. If this node is the only voter, the call also waits
+    /// up to 5 s until the witness has a finished run, so that the process can exit right after it.
     pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), JobError> {
-        let Self { guard, attempt } = self;
+        self.leave_to_expire();
+        self.record(outcome).await
+    }
+
+    /// Like [`finish_run`](Self::finish_run), but the lock is renewed for the leases that remain.
+    async fn record(self, outcome: RunOutcome) -> Result<(), JobError> {
+        let Self {
+            guard,
+            attempt,
+            witnessed_by,
+        } = self;
         guard.attach_run(None);
-        guard.leave_to_expire();
 
         attempt.set_outcome(outcome);
         let Some(record) = attempt.end(Event::End) else {
@@ -140,7 +162,13 @@ impl RunGuard {
 
         // Record the outcome even if the lock was lost, and only report the loss afterwards.
         let held = guard.hold.begin_release();
-        let is_recorded = guard.write_run(record).await;
+        let is_recorded = match witnessed_by {
+            Some(cluster) if outcome.is_final() => {
+                let stored = await_second_copy(&cluster, guard.id());
+                guard.write_run_and(record, stored).await
+            }
+            _ => guard.write_run(record).await,
+        };
 
         held.map_err(WorkError::Lost)?;
         if !is_recorded {
@@ -157,7 +185,7 @@ impl RunGuard {
     /// # Cancel safety
     /// The lock is released even if the future is dropped.
     pub async fn release(self) -> Result<(), LockError> {
-        let Self { guard, attempt } = self;
+        let Self { guard, attempt, .. } = self;
         guard.attach_run(None);
         lock(&attempt.progress).must_report = false;
         drop(attempt);
@@ -188,13 +216,29 @@ impl RunGuard {
             }
         };
 
-        let (text, error) = match (output, timeout) {
-            (Some(Some(Ok(value))), _) => {
-                // Set the outcome before waiting, because a dropped guard records it too.
-                self.attempt.set_outcome(RunOutcome::Succeeded);
+        // Work that was told to finish may have stopped halfway, whatever it returns.
+        let was_told_to_finish = self.was_told_to_finish();
 
-                let is_recorded =
-                    self.recall_leases().await && self.finish_run(RunOutcome::Succeeded).await.is_ok();
+        let (text, error) = match (output, timeout) {
+            (Some(Some(Ok(_))), _) if was_told_to_finish => {
+                let reason = if self.is_held() {
+                    LostReason::Leaving
+                } else {
+                    self.stop_reason()
+                };
+                return Err(WorkError::Lost(reason).into());
+            }
+            (Some(Some(Ok(value))), _) => {
+                let lease = self.view();
+                let is_recorded = self.record(RunOutcome::Succeeded).await.is_ok();
+
+                // The caller's next request should find the lock free.
+                if lease.awaits_loans() {
+                    let until = lease.recalled_at() + RECALL_WAIT;
+                    cluster
+                        .timeout(until.saturating_since(cluster.instant()), lease.loans_settled())
+                        .await;
+                }
                 return if is_recorded {
                     Ok(value)
                 } else {
@@ -210,14 +254,23 @@ impl RunGuard {
             (Some(None) | None, _) => return Err(WorkError::Lost(self.stop_reason()).into()),
         };
 
-        // Work that stops early for a shutdown returns an error too, but counts as interrupted, not failed.
-        if !cluster.handle.shared.works.is_finishing() {
+        // A shutdown also makes work fail that has not asked, for example by closing the cluster's handles.
+        if !was_told_to_finish && !cluster.handle.shared.works.is_finishing() {
             lock(&self.attempt.progress).error = text;
             self.attempt.set_outcome(RunOutcome::Failed { retry: true });
         }
 
         // The driver records the outcome with the release, so the caller does not wait for a quorum.
         Err(error)
+    }
+}
+
+/// Waits until the witness has the record that was committed under this lock, unless another voter has it.
+async fn await_second_copy(cluster: &Cluster, lock: LockId) {
+    let status = cluster.status().await;
+    let is_only_voter = status.is_ok_and(|status| status.consensus.voters == [status.consensus.raft_id]);
+    if is_only_voter {
+        cluster.await_stored(lock).await;
     }
 }
 

@@ -72,15 +72,21 @@ impl Job {
     /// |---|---|
     /// | it returns `Ok` | succeeded |
     /// | it returns an error, or exceeds the [`timeout`](Job::timeout) | failed |
+    /// | it returns anything after it was told to finish | interrupted |
     /// | it returns an error or times out while the node is shutting down | interrupted |
     /// | the lock is lost, or the future is dropped | interrupted |
     ///
-    /// Work that stops early, for example after [`Lease::should_finish`], must return an error, because `Ok`
-    /// records the run as finished.
+    /// Work *was told to finish* once [`Lease::should_finish`] has returned `true`, [`Lease::finish_requested`] has
+    /// completed, or [`Lease::check`] has failed. If it then returns `Ok`, the call fails with
+    /// [`WorkError::Lost`](crate::WorkError::Lost), and the run is repeated even if it was complete. Work that stops
+    /// early for a reason of its own, such as a signal, must return an error.
     ///
-    /// The outcome is only recorded when the work's [last lease](Lease#threads-and-tasks) is dropped. If a
-    /// lease remains 1 s after the work has succeeded, the call returns
-    /// [`NotRecorded`](JobError::NotRecorded).
+    /// A success is recorded at once, so wait for the work's threads before you return `Ok`. If a
+    /// [lease](Lease#threads-and-tasks) remains, only the release waits for it, and the call for at most 1 s. Any
+    /// other outcome is recorded with the release.
+    ///
+    /// If this node is the only voter, the call waits up to 5 s until the witness has a success, so that the process
+    /// can exit right after it.
     ///
     /// **A run can happen twice** if its process dies or is partitioned before the run is recorded. A run that may
     /// have finished before all replicas restarted is [skipped](Job::catch_up).
@@ -141,7 +147,8 @@ impl Job {
             return Ok(None);
         };
 
-        let run = RunGuard::new(guard, open, start, Some(reading), self.settings(Duration::MAX));
+        let run = RunGuard::new(guard, open, start, Some(reading), self.settings(Duration::MAX))
+            .single(&self.cluster);
         let describe = |_: &E| "the work returned an error".into();
         run.perform(&self.cluster, self.timeout, work, describe)
             .await
@@ -180,7 +187,8 @@ impl Job {
             return Ok(None);
         };
 
-        let run = RunGuard::new(guard, open, start, Some(reading), self.settings(Duration::MAX));
+        let run = RunGuard::new(guard, open, start, Some(reading), self.settings(Duration::MAX))
+            .single(&self.cluster);
         if has_ended {
             run.on_work_done_before();
         } else {

@@ -100,7 +100,8 @@ pub(crate) fn release_overdue(shared: &Shared, node: NodeId, lease: &Lease, wait
     let waited_ms = ms(waited);
     warn_limited!(
         shared, LOCKS, "",
-        "waiting to release a lock: its work ended, but a thread, task or value still has its `Lease`",
+        "waiting to release a lock: its work ended, but a thread, task or value still has its `Lease`; to \
+         store a lease, use `Lease::weak`",
         %node, key, token, waited_ms
     );
 }
@@ -121,6 +122,17 @@ pub(crate) fn lock_left_to_expire(shared: &Shared, node: NodeId, lease: &Lease) 
     warn_limited!(
         shared, LOCKS, "",
         "the node stopped while a `Lease` still existed, so its work may overlap with the next holder",
+        %node, key, token
+    );
+}
+
+pub(crate) fn staying_for_lock(shared: &Shared, node: NodeId, lease: &Lease) {
+    let key = lease.key();
+    let token = lease.token();
+    warn_limited!(
+        shared, LOCKS, "",
+        "staying after the shutdown to renew a lock, until its `Lease` is dropped or the process ends; to store a \
+         lease, use `Lease::weak`",
         %node, key, token
     );
 }

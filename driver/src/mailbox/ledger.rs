@@ -14,6 +14,18 @@ use std::task::Waker;
 /// The reply to a request, or the reason why it failed.
 pub(crate) type CallResult = Result<Bytes, DeliveryError>;
 
+/// What is waiting in the mailboxes or being handled, as far as a shutdown cares. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Backlog {
+    Empty,
+    /// Their callers would learn of a failure.
+    Requests,
+    /// Plain messages that arrived during the shutdown.
+    LateMessages,
+    /// Plain messages from before the shutdown.
+    Messages,
+}
+
 /// A line for the log.
 #[derive(Debug)]
 pub(super) enum Warning {
@@ -72,6 +84,11 @@ pub(super) struct Ledger {
     timers: RisingSet<Timer>,
     /// The number of messages that are waiting or being handled.
     in_flight: usize,
+    /// How many of those are not requests.
+    plain: usize,
+    /// How many of those arrived after `shutdown_at`.
+    late: usize,
+    shutdown_at: Instant,
     refused: u64,
     topic_load: TopicLoad,
     streams: Streams,
@@ -87,6 +104,9 @@ impl Ledger {
             unanswered: RisingMap::default(),
             timers: RisingSet::default(),
             in_flight: 0,
+            plain: 0,
+            late: 0,
+            shutdown_at: Instant::FAR_FUTURE,
             refused: 0,
             topic_load: TopicLoad::new(mailbox_bytes),
             streams: Streams::default(),
@@ -96,16 +116,34 @@ impl Ledger {
         }
     }
 
-    pub(super) const fn on_accepted(&mut self) {
+    /// Counts a message. `plain_since` is when it arrived, or `None` for a request.
+    pub(super) fn on_accepted(&mut self, plain_since: Option<Instant>) {
         self.in_flight += 1;
+        self.plain += usize::from(plain_since.is_some());
+        self.late += usize::from(plain_since > Some(self.shutdown_at));
     }
 
-    pub(super) const fn on_ended(&mut self) {
+    pub(super) fn on_ended(&mut self, plain_since: Option<Instant>) {
         self.in_flight -= 1;
+        self.plain -= usize::from(plain_since.is_some());
+        self.late -= usize::from(plain_since > Some(self.shutdown_at));
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.in_flight == 0
+    /// Notes that a shutdown has begun. Only the first call counts.
+    pub(super) fn on_shutdown(&mut self, now: Instant) {
+        self.shutdown_at = self.shutdown_at.min(now);
+    }
+
+    pub(super) const fn backlog(&self) -> Backlog {
+        if self.plain > self.late {
+            Backlog::Messages
+        } else if self.late > 0 {
+            Backlog::LateMessages
+        } else if self.in_flight > 0 {
+            Backlog::Requests
+        } else {
+            Backlog::Empty
+        }
     }
 
     pub(super) fn set_timer(&mut self, message: ReplyTo, queue: QueueId, at: Instant) {

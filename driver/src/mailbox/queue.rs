@@ -119,6 +119,11 @@ struct Waiting {
 }
 
 impl Waiting {
+    /// Returns when the message arrived, unless it is a request.
+    fn plain_since(&self) -> Option<Instant> {
+        (!self.is_request).then_some(self.times.entered_at)
+    }
+
     /// Returns when to check the message again, or `None` if it has waited too long.
     fn next_check(&self, now: Instant, shedding: &Shedding) -> Option<Instant> {
         let Times { entered_at, deadline } = self.times;
@@ -134,7 +139,7 @@ impl Waiting {
 #[derive(Clone, Copy, Debug)]
 enum Taken {
     /// A plain message, whose sender already has its confirmation.
-    Message,
+    Message { entered_at: Instant },
     /// A request, whose sender is waiting for the reply.
     Request { times: Times, taken_at: Instant },
 }
@@ -202,10 +207,10 @@ impl Queue {
             },
         };
         self.bytes += waiting.cost;
+        ledger.on_accepted(waiting.plain_since());
         self.waiting.insert(to, waiting);
 
         self.activity.on_arrival(now);
-        ledger.on_accepted();
         if let Some(reader) = &mut self.reader {
             reader.wake(ledger);
         }
@@ -310,7 +315,7 @@ impl Queue {
         let Some(message) = self.remove_waiting(ledger, to) else {
             return;
         };
-        ledger.on_ended();
+        ledger.on_ended(message.plain_since());
         if !message.is_request {
             self.record_miss(ledger, to);
         }
@@ -466,7 +471,9 @@ impl Queue {
                 taken_at: now,
             }
         } else {
-            Taken::Message
+            Taken::Message {
+                entered_at: message.times.entered_at,
+            }
         };
         self.taken.insert(to, taken);
 
@@ -531,7 +538,7 @@ impl Queue {
                 }
                 ledger.answer(to, result);
             }
-            Some(Taken::Message) => {
+            Some(Taken::Message { .. }) => {
                 if let Err(error) = result {
                     self.record_miss(ledger, to);
                     self.report_failure(ledger, to, error);
@@ -543,7 +550,10 @@ impl Queue {
 
     fn remove_taken(&mut self, ledger: &mut Ledger, to: ReplyTo) -> Option<Taken> {
         let taken = self.taken.remove(&to)?;
-        ledger.on_ended();
+        ledger.on_ended(match taken {
+            Taken::Message { entered_at } => Some(entered_at),
+            Taken::Request { .. } => None,
+        });
 
         // Free the buffer, as for `waiting`.
         if self.taken.is_empty() {
@@ -653,7 +663,7 @@ impl Queue {
         let taken = self
             .taken
             .iter()
-            .filter(|(_, taken)| matches!(taken, Taken::Message));
+            .filter(|(_, taken)| matches!(taken, Taken::Message { .. }));
         let waiting = self.waiting.iter().filter(|(_, waiting)| !waiting.is_request);
 
         taken.map(|(&to, _)| to).chain(waiting.map(|(&to, _)| to))

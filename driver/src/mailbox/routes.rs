@@ -120,7 +120,7 @@ impl Routes {
     /// Returns a count that is zero if nothing is stored apart from the mailboxes of topics.
     #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
-        usize::from(!self.ledger.is_empty())
+        usize::from(self.ledger.backlog() != super::Backlog::Empty)
             + self.ledger.streams().len()
             + self.holders.len()
             + self.queues.len()

@@ -1,6 +1,6 @@
 //! Sends requests and subscriptions to the owners of shards.
 
-use super::ShardSet;
+use super::{MAX_KEY, ShardSet};
 use crate::error::{Destination, Holder, MessageError, RequestError};
 use crate::topics::{Delivery, Subscription, Topic};
 use quorate_core::MessageKind;
@@ -32,7 +32,8 @@ impl ShardSet {
             request.kind = kind;
             Ok(request)
         });
-        let entity = entity.map(Box::from);
+        // An error quotes the key, which may be failing for its very length.
+        let entity = entity.map(|key| Box::from(&key[..key.floor_char_boundary(MAX_KEY)]));
 
         async move {
             let delivery = match request {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// The delay before a leader's or shard's work is restarted after it has returned on its own.
 pub(crate) const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long [`Cluster::shutdown`](crate::Cluster::shutdown) waits for all saves and the last casts together.
+/// How long [`Cluster::shutdown`](crate::Cluster::shutdown) waits for all saves and the last messages together.
 const SAVE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Counts the work that runs on a node.
@@ -36,14 +36,16 @@ impl State {
     }
 }
 
-/// What a shutdown waits for before the node leaves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What a shutdown waits for before the node leaves. Of several, the last in this order applies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Awaited {
     /// Each [`Work`], and the handlers of all topics.
     #[default]
     AllWork,
-    /// Each [`Saver`].
+    /// Each [`Saver`], and the messages that the node has confirmed.
     Saves,
+    /// Not even a lease.
+    Nothing,
 }
 
 /// The state of a shutdown that has begun.
@@ -65,8 +67,15 @@ impl Works {
     /// Starts a shutdown that waits for no work but saves.
     pub(crate) fn finish_saves(&self, now: Instant) {
         let mut state = lock(&self.state);
-        state.awaited = Awaited::Saves;
+        state.awaited = state.awaited.max(Awaited::Saves);
         state.limit_to(now + SAVE_WITHIN);
+    }
+
+    /// Starts a shutdown that waits for nothing.
+    pub(crate) fn abort(&self) {
+        let mut state = lock(&self.state);
+        state.awaited = Awaited::Nothing;
+        state.limit_to(Instant::ZERO);
     }
 
     pub(crate) fn is_finishing(&self) -> bool {
@@ -93,6 +102,7 @@ impl Works {
         let left = match state.awaited {
             Awaited::AllWork => state.running,
             Awaited::Saves => state.savers,
+            Awaited::Nothing => 0,
         };
         Some(ShutdownProgress {
             limit: state.finish_by?,

@@ -61,9 +61,9 @@ impl<Q, R> Topic<Q, R> {
     /// the error or panic. That is also logged, and counted in `handlers_failed`. A request that has waited too
     /// long is [refused](Topic#overload).
     ///
-    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. Once
-    /// all work under locks has ended, other nodes get
-    /// [`MessageError::NotServed`](crate::MessageError::NotServed).
+    /// [`Cluster::shutdown`](crate::Cluster::shutdown) waits up to 10 s for the messages that were confirmed to their
+    /// senders. [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits until its limit, and for requests
+    /// too.
     ///
     /// # Errors
     /// Fails immediately with [`WorkError::Invalid`] if the name's length is out of range, or if this node

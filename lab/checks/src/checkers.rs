@@ -32,6 +32,7 @@ use quorate_core::{Duration, Instant, NodeId};
 use quorate_sim::lab::{Observer, SimEvent};
 use quorate_sim::{Builder, Crypto, Idle, Schedule, Sim, World};
 use rules::{Rule, about};
+pub(crate) use runs::success_note;
 use std::cell::RefCell;
 use std::rc::Rc;
 use truth::Shared;

@@ -118,7 +118,7 @@ impl Tuner<'_> {
             config.max_voters = random.choose(&[2, 3, 4, 7])
         });
         self.for_all("drift_permille", |config, random| {
-            config.drift_permille = random.choose(&[11, 30, 100]);
+            config.drift_permille = random.choose(&[51, 70, 100]);
         });
         self.for_all("waiter_ttl", |config, random| {
             config.waiter_ttl = random.millis(2_000, 10_000)

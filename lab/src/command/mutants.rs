@@ -45,7 +45,6 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/locks.toml"),
     include_str!("../../mutants/owners.toml"),
     include_str!("../../mutants/resume.toml"),
-    include_str!("../../mutants/clocks.toml"),
     include_str!("../../mutants/runs.toml"),
     include_str!("../../mutants/driver.toml"),
     include_str!("../../mutants/live.toml"),

@@ -72,7 +72,7 @@ async fn import(tenant: String, lease: Lease) -> Result<(), HandlerError> {
 
 async fn import_all(cluster: &Cluster) -> Result<(), WorkError> {
     let shards = cluster.named_shards("tenants", ["acme", "globex"]);
-    shards.finish_within(Duration::from_secs(5)).run(import).await
+    shards.run(import).await
 }
 
 async fn keep_totals(cluster: &Cluster) -> Result<(), WorkError> {

@@ -13,6 +13,7 @@ use std::time::UNIX_EPOCH;
 scenarios! {
     lead_finishes_when_node_stops,
     once_is_recorded_when_node_stops,
+    once_is_interrupted_when_its_work_is_told_to_stop,
     schedule_ends_after_its_run_when_node_stops,
     lease_is_renewed_while_node_stops,
     work_is_dropped_when_limit_of_shutdown_passes,
@@ -93,16 +94,39 @@ async fn lead_finishes_when_node_stops(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
+/// Work that outlasts the start of a shutdown, without asking whether it should finish.
+async fn work_on(rt: Runtime, node: &Cluster, has_begun: &Cell<bool>) -> Result<(), &'static str> {
+    has_begun.set(true);
+    node.leaving().await;
+    rt.sleep(MOMENT).await;
+    Ok(())
+}
+
 /// A `once` run finishes, and is recorded before the node leaves.
 async fn once_is_recorded_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
     let once = nodes[0]
         .job("job")
-        .once(UNIX_EPOCH, |lease| finish_slowly(rt, lease, has_begun));
+        .once(UNIX_EPOCH, |_| work_on(rt, &nodes[0], has_begun));
     assert_eq!(stop_during(rt, &nodes[0], has_begun, once).await, Ok(Some(())));
     let again = nodes[1].job("job").once(UNIX_EPOCH, forbidden);
     assert_eq!(finish(rt, "a finished run", again).await, Ok(None));
+    shutdown(rt, nodes).await;
+}
+
+/// Work that has seen the cue may have stopped halfway, so another node runs it again.
+async fn once_is_interrupted_when_its_work_is_told_to_stop(rt: Runtime) {
+    let nodes = group(rt).await;
+    let has_begun = &Cell::new(false);
+    let once = nodes[0]
+        .job("job")
+        .once(UNIX_EPOCH, |lease| finish_slowly(rt, lease, has_begun));
+    let result = stop_during(rt, &nodes[0], has_begun, once).await;
+    assert_eq!(result, Err(WorkError::Lost(LostReason::Leaving).into()));
+
+    let again = nodes[1].job("job").once(UNIX_EPOCH, async |_| Ok::<_, ()>(7));
+    assert_eq!(finish(rt, "the second attempt", again).await, Ok(Some(7)));
     shutdown(rt, nodes).await;
 }
 
@@ -114,9 +138,9 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
         let has_begun = &Cell::new(false);
         let planned = &Cell::new(None);
 
-        let job = node.job("job").every(MOMENT / 10).run(|due, lease| {
+        let job = node.job("job").every(MOMENT / 10).run(|due, _| {
             assert_eq!(planned.replace(Some(due)), None, "a second run started");
-            finish_slowly(rt, lease, has_begun)
+            work_on(rt, node, has_begun)
         });
         let call = async {
             if is_nested {
@@ -130,6 +154,7 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
 
         let runs = finish(rt, "a list", nodes[1].list_jobs()).await.expect("a list");
         assert_eq!(runs.get("job").map(|run| run.due), planned.get());
+        assert_eq!(runs["job"].outcome, quorate::locks::RunOutcome::Succeeded);
         assert_eq!(nodes[1].job("job").last_run().await, Ok(runs.get("job").cloned()));
         assert_eq!(nodes[1].job("jo").last_run().await, Ok(None));
 

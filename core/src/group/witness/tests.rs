@@ -87,7 +87,7 @@ impl Alone {
 #[test]
 fn first_start_waits_once_and_leader_then_only_writes() {
     let mut alone = Alone::new();
-    alone.run(10_100, Alone::answer);
+    alone.run(10_500, Alone::answer);
     assert!(!alone.has_mandate());
     alone.run(100, Alone::answer);
     assert!(alone.has_mandate());
@@ -147,7 +147,7 @@ fn next_group_waits_for_max_ttl_when_record_is_deleted() {
 #[test]
 fn last_leader_releases_record_before_it_leaves() {
     let mut alone = Alone::leading();
-    alone.node.at(alone.now, |state, cx| state.leave(cx));
+    alone.node.at(alone.now, |state, cx| state.leave(cx, &[].into()));
     assert!(!alone.node.state.can_leave());
     alone.run(50, Alone::answer);
     assert!(alone.node.state.can_leave() && alone.record.unwrap().contains("hold_ms=0 "));

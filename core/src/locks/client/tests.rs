@@ -55,7 +55,7 @@ pub(super) fn link() -> Link {
 }
 
 fn client() -> Client {
-    let mut client = Client::new(LockLimits::default());
+    let mut client = Client::new(LockLimits::with_small_drift());
     client.set_leader(at(0), Some((group(), raft_id(1))));
     client
 }
@@ -325,7 +325,7 @@ fn stop_holder(client: &mut Client, reason: LostReason) -> Vec<LockEvent> {
         );
     }
     let mut out = Actions::default();
-    client.leave(at(100), &mut out);
+    client.leave(at(100), &[].into(), &mut out);
     out.events
 }
 
@@ -694,7 +694,7 @@ fn suspended_lease_never_resumes_after_another_end() {
     let ends: [fn(&mut Client, LockId, &mut Actions); 6] = [
         |client, id, out| client.release(at(10_000), id, out).unwrap(),
         |client, id, _| client.stop_renewing(id).unwrap(),
-        |client, _, out| client.leave(at(10_000), out),
+        |client, _, out| client.leave(at(10_000), &[].into(), out),
         |client, _, out| client.abandon_group(at(10_000), LostReason::Abandoned, out),
         |client, _, out| client.handle_reply(at(10_000), group(), &not_held(101, false), out),
         |client, _, out| {

@@ -52,7 +52,7 @@ impl Leader {
             leases: Leases::default(),
             table: Table::new(100),
             ages: Ages::default(),
-            limits: LockLimits::default(),
+            limits: LockLimits::with_small_drift(),
             cap: Some(u32::MAX),
             round: 1,
             appended: VecDeque::new(),

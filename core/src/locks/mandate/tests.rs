@@ -31,6 +31,7 @@ impl Process {
     fn with_room(name: u8, max_ttl: u64, tokens_per_write: RoomLimits) -> Self {
         let config = Config::default()
             .locks(Locks::witness("test:"))
+            .drift_permille(10)
             .max_ttl(Duration::from_secs(max_ttl));
         let raft = Replica::new(Rules::new(&config), NodeId::from_bytes([name; 16]), true);
         let limits = LockLimits {
@@ -88,7 +89,7 @@ impl Process {
 
         let witness = self.service.witness_mut();
         witness.campaign = Some(Campaign { group, term, began });
-        witness.inherit(group, term, 10_000, ceiling, LockLimits::default());
+        witness.inherit(group, term, 10_000, ceiling, LockLimits::with_small_drift());
     }
 
     fn begin_round(&mut self, millis: u64) {
@@ -293,7 +294,7 @@ fn inherited_mandate_counts_from_campaign_and_allows_for_drift() {
         campaign: Some(Campaign { group, term, began }),
         ..WitnessState::default()
     };
-    state.inherit(group, term, 10_000, 7, LockLimits::default());
+    state.inherit(group, term, 10_000, 7, LockLimits::with_small_drift());
     assert_eq!(state.mandate.map(|mandate| mandate.until), Some(at(500 + 9_900)));
 }
 

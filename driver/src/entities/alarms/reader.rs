@@ -10,7 +10,6 @@ use crate::entities::{MAX_KEY, check_length, log};
 use crate::failures::attempt::attempt;
 use quorate_core::{Duration, Instant};
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::future::pending;
 use std::time::SystemTime;
 
@@ -112,9 +111,10 @@ enum Stop {
     Early,
 }
 
-pub(super) struct Reader<'a, Q, R, W> {
+pub(super) struct Reader<'a, Q, R, W, E> {
     alarms: &'a Alarms<Q, R>,
     query: W,
+    describe: fn(E) -> String,
     /// The sweep in progress.
     sweep: Option<Cursor>,
     next_sweep_at: Instant,
@@ -138,16 +138,16 @@ pub(super) struct Reader<'a, Q, R, W> {
     new_crowds: BTreeSet<SystemTime>,
 }
 
-impl<'a, Q, R, W, F, E> Reader<'a, Q, R, W>
+impl<'a, Q, R, W, F, E> Reader<'a, Q, R, W, E>
 where
     W: Fn(AlarmQuery) -> F,
     F: Future<Output = Result<Vec<Alarm>, E>>,
-    E: Display,
 {
-    pub(super) const fn new(alarms: &'a Alarms<Q, R>, query: W) -> Self {
+    pub(super) const fn new(alarms: &'a Alarms<Q, R>, query: W, describe: fn(E) -> String) -> Self {
         Self {
             alarms,
             query,
+            describe,
             sweep: None,
             next_sweep_at: Instant::ZERO,
             backlog_until: None,
@@ -331,7 +331,7 @@ where
     /// Takes `&mut self` so that the future is `Send` even if the query is not `Sync`.
     async fn read_page(&mut self, after: Option<Alarm>, until: SystemTime) -> Result<Vec<Alarm>, String> {
         let start = || (self.query)(AlarmQuery { after, until });
-        let page = attempt(start, |error| format!("{error:#}"));
+        let page = attempt(start, self.describe);
 
         match self.alarms.cluster().timeout(QUERY_TIMEOUT, page).await {
             Some(page) => page,

@@ -188,7 +188,7 @@ fn failure_of_a_confirmed_message_is_logged_instead_of_answered() {
     mailbox.queue.release(&mut mailbox.ledger);
     assert_eq!(mailbox.take_logged_errors(), [Dropped, NotServed]);
     assert_eq!(mailbox.sent(), [failed(unconfirmed, NotServed)]);
-    assert!(mailbox.ledger.is_empty());
+    assert_eq!(mailbox.ledger.backlog(), crate::mailbox::Backlog::Empty);
 }
 
 #[test]

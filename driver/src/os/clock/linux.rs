@@ -1,7 +1,7 @@
 //! A clock that counts suspends and that no time daemon can slew. Linux has none that does both.
 //!
 //! `CLOCK_BOOTTIME` counts suspends, but follows the daemon. chrony corrects a large offset by changing its rate by
-//! up to a twelfth (`maxslewrate`), far more than the default `drift_permille` allows. `CLOCK_MONOTONIC_RAW` keeps its
+//! up to a twelfth (`maxslewrate`), more than the default `drift_permille` allows. `CLOCK_MONOTONIC_RAW` keeps its
 //! rate, but stops during a suspend. So this adds the suspended time to it.
 
 use crate::sync::{GlobalI64, Ordering};

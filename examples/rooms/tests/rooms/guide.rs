@@ -6,6 +6,7 @@ use quorate::messages::HandlerError;
 use quorate::{Cluster, Lease, WorkError};
 use sqlx::{PgPool, PgTransaction};
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Begins a transaction in which no statement, and no pause between two statements, outlasts `limit`.
 async fn begin_within(pool: &PgPool, limit: Duration) -> sqlx::Result<PgTransaction<'static>> {
@@ -68,7 +69,7 @@ async fn relay(pool: &PgPool, tenant: String, lease: Lease) -> Result<(), Handle
     while !lease.should_finish() {
         let event = sqlx::query_as::<_, (i64, String)>(oldest).bind(&tenant);
         let Some((number, body)) = event.fetch_optional(pool).await? else {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            let _ = timeout(Duration::from_secs(1), lease.finish_requested()).await;
             continue;
         };
 

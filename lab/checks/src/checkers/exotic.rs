@@ -68,8 +68,8 @@ mod tests {
         type Act = fn(&mut Sim);
         let cases: [(&str, Act, bool); 6] = [
             ("a crash", |sim| sim.crash(A), false),
-            ("the allowed drift", |sim| drift(sim, 10_000), false),
-            ("more drift", |sim| drift(sim, 10_001), true),
+            ("the allowed drift", |sim| drift(sim, 50_000), false),
+            ("more drift", |sim| drift(sim, 50_001), true),
             ("a move", |sim| sim.rebind(A, sim.next_addr()), true),
             ("a surplus voter", |sim| start_voter(sim, 3), true),
             ("other settings", |sim| start_voter(sim, 5), true),

@@ -35,7 +35,7 @@ use watches::Watch;
 
 /// Maximum delay of an event after its deadline, on an undisturbed host's clock.
 const SLACK: Duration = Duration::from_millis(200);
-/// Maximum delay in reporting the end of a lease. The shortest lease has a drift margin of 10 ms.
+/// Maximum delay in reporting the end of a lease. The shortest lease has a drift margin of 50 ms.
 const EXPIRY_SLACK: Duration = Duration::from_millis(2);
 /// Deadlines apply only to a process that has run for this long without a disturbance.
 const UNDISTURBED: Duration = Duration::from_secs(2);
@@ -559,10 +559,6 @@ fn serving(process: &Process) -> Option<&Service> {
 
 /// Returns the length of a lease on its client's clock, counted from when the request was sent.
 fn client_ttl(ttl: Duration, process: &Process) -> Duration {
-    // A node whose clocks run apart allows for more drift than its settings say, but never for less.
-    let allowed = process
-        .node()
-        .map_or(0, |node| node.locks().limits().drift_permille);
-    let drift_permille = allowed.max(process.config.drift_permille);
+    let drift_permille = process.config.drift_permille;
     Duration::from_nanos(ttl.as_millis() as u64 * 1000 * (1000 - u64::from(drift_permille)))
 }

@@ -90,7 +90,7 @@ impl Reported {
             "{node} reports twice that {subject} joined"
         )?;
 
-        // A node remembers a departure only as long as it keeps the tombstone. Its clock may be 1 % fast.
+        // A node remembers a departure only as long as it keeps the tombstone. Its clock may be fast.
         let tuning = &process.config.tuning;
         let may_forget = world.elapsed() * 101 / 100 >= tuning.tombstone_timeout
             || world.processes().count() > tuning.max_tombstones;

@@ -97,7 +97,7 @@ rules! {
         PromotionBeginsLaterTerm,
         // runs
         WitnessKeepsRuns, RunIsReadUnderLock, RunIsNotInvented, RunIsNotRepeated, RunIsNotEarly, RunIsNotForgotten,
-        AwaitedRunIsStored,
+        AwaitedRunIsStored, SuccessIsWrittenAtOnce,
         // locks
         RequestHasOneOutcome, GrantIsCommitted, GrantFitsRequest, LeaseFitsRequest, RenewalExtendsValidLease,
         StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime, LocalLeaseEndsFirst, OlderGroupHasNoLease,

@@ -1,5 +1,6 @@
 //! Scheduled jobs whose work fails, is interrupted, or meets a restart of all replicas.
 
+mod endings;
 mod every;
 mod once;
 mod random;

@@ -358,7 +358,7 @@ fn draw_delay(random: &mut Random) -> Delay {
     }
 }
 
-/// Draws a drift: as small as that of real clocks, anywhere within the allowed 1 %, exactly at this limit, or
+/// Draws a drift: as small as that of real clocks, anywhere within the allowed 5 %, exactly at this limit, or
 /// far beyond.
 fn draw_drift(random: &mut Random) -> i32 {
     let ppm = match random.below(8) {

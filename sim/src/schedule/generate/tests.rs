@@ -355,12 +355,15 @@ fn rotations_do_not_overlap_pauses() {
 
 #[test]
 fn drifts_are_drawn_inside_and_beyond_limit() {
+    let limit = i32::from(quorate_core::Config::default().drift_permille) * 1000;
+    assert_eq!(limit, MAX_DRIFT);
+
     let (mut within_limit, mut at_limit, mut beyond_limit) = (0, 0, 0);
     for fault in drawn_schedules().flat_map(|schedule| schedule.faults) {
         if let FaultKind::Drift { ppm, .. } = fault.kind {
             match ppm.abs() {
-                0..10_000 => within_limit += 1,
-                10_000 => at_limit += 1,
+                ppm if ppm < limit => within_limit += 1,
+                ppm if ppm == limit => at_limit += 1,
                 _ => beyond_limit += 1,
             }
         }

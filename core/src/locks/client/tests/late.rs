@@ -228,7 +228,7 @@ fn requests_fail_when_node_leaves() {
     let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
     timeout(&mut client, 0);
     let mut out = Actions::default();
-    client.leave(at(10), &mut out);
+    client.leave(at(10), &[].into(), &mut out);
     let failed = |id| LockEvent::Failed {
         id,
         error: LockError::Leaving,

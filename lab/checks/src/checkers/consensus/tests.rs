@@ -195,8 +195,8 @@ fn initial_drift_is_compared_with_bound() {
         checker.clocks().within_bound_since(Host(1), at(5))
     };
 
-    assert!(is_within_bound(10_000) && is_within_bound(-10_000));
-    assert!(!is_within_bound(10_001) && !is_within_bound(-10_001));
+    assert!(is_within_bound(50_000) && is_within_bound(-50_000));
+    assert!(!is_within_bound(50_001) && !is_within_bound(-50_001));
 }
 
 #[test]

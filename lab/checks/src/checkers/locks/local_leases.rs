@@ -411,7 +411,7 @@ impl<'a> Judge<'a> {
 
         let process = self.world.process(leader);
         let first = process.config.waiter_ttl;
-        let drift = first * u32::from(locks.limits().drift_permille) / 1_000;
+        let drift = first * u32::from(process.config.drift_permille) / 1_000;
         let latest = self.world.clock(process.host) + first + drift + ROUNDED;
 
         for token in locks.table().tokens() {

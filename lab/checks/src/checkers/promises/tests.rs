@@ -131,7 +131,7 @@ fn promise_ends_when_released_but_not_when_revoked() {
 
 #[test]
 fn promise_is_void_only_when_drift_exceeds_bound() {
-    for (ppm, is_void) in [(10_000, false), (10_001, true)] {
+    for (ppm, is_void) in [(50_000, false), (50_001, true)] {
         let mut scene = Scene::new();
         let kind = FaultKind::Drift { host: Host(2), ppm };
         scene.show(&SimEvent::FaultBegan { number: 0, kind });

@@ -20,6 +20,14 @@ impl Share {
     pub(super) const SHARED: Self = Self(1, u32::MAX);
 }
 
+/// How far a piece of work got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// It was told to finish, and has stopped early.
+    Halfway,
+    Complete,
+}
+
 /// What has happened to the runs of one job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct RunHistory {
@@ -241,7 +249,13 @@ impl Ledger {
     ///
     /// The driver must drop the work before its lease ends. Otherwise the end of the lease wakes the work,
     /// which then reports a violation.
-    pub(super) async fn work(self: Rc<Self>, env: Env, lease: Lease, share: Share, time: Duration) {
+    pub(super) async fn work(
+        self: Rc<Self>,
+        env: Env,
+        lease: Lease,
+        share: Share,
+        time: Duration,
+    ) -> Progress {
         let check_lease = || {
             let checked = check!(
                 WorkStopsWithLease,
@@ -263,7 +277,9 @@ impl Ledger {
             let last_step = Duration::from_millis(env.random() % 500);
             env.timeout(last_step, lease.ended()).await;
             check_lease();
+            return Progress::Halfway;
         }
+        Progress::Complete
     }
 
     /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.

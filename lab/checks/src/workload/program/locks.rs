@@ -2,14 +2,17 @@
 
 use super::User;
 use super::failures::{Attempts, Ending};
-use super::ledger::{Claim, Share};
+use super::ledger::{Claim, Progress, Share};
 use super::services::first_of;
+use crate::checkers::success_note;
 use quorate_core::{Duration, LockFilter};
 use quorate_driver::internal::LeaseState;
 use quorate_driver::locks::{RunOutcome, RunPlan};
 use quorate_driver::{Lease, LockBuilder, LockGuard};
+use quorate_sim::Env;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::SystemTime;
 
 impl User {
     pub(super) fn draw_ttl(&mut self) -> Duration {
@@ -130,7 +133,8 @@ impl User {
     }
 
     fn work(&self, lease: Lease, share: Share, time: Duration) -> impl Future<Output = ()> + use<> {
-        Rc::clone(&self.program.ledger).work(self.env.clone(), lease, share, time)
+        let work = Rc::clone(&self.program.ledger).work(self.env.clone(), lease, share, time);
+        async { _ = work.await }
     }
 
     /// Uses a guard in several steps that follow each other closely, and releases it.
@@ -241,6 +245,19 @@ impl User {
         }
     }
 
+    /// Records that the work of a run is about to return its success.
+    pub(super) fn on_success(&self, key: &str, due: SystemTime) {
+        self.program.ledger.on_run(key, Some(due));
+
+        let note = success_note(key, due.into());
+        let cluster = self.cluster.clone();
+        self.env.spawn(async move {
+            if cluster.status().await.is_ok() {
+                Env::current().note(note);
+            }
+        });
+    }
+
     pub(super) async fn use_jobs(&mut self) {
         let time = self.random.scaled_millis(1, 2_000);
         let fails = self.random.one_in(8);
@@ -313,9 +330,18 @@ impl User {
             }
             _ => {
                 let work = async |lease| {
-                    self.work(lease, Share::EXCLUSIVE, time).await;
-                    ledger.on_run(key, if fails { None } else { Some(due) });
-                    if fails { Err(()) } else { Ok(()) }
+                    let work = Rc::clone(ledger).work(self.env.clone(), lease, Share::EXCLUSIVE, time);
+                    let progress = work.await;
+                    if fails {
+                        ledger.on_run(key, None);
+                        return Err(());
+                    }
+
+                    // Like most jobs, this one returns `Ok` even if it has stopped early.
+                    if progress == Progress::Complete {
+                        self.on_success(key, due);
+                    }
+                    Ok(())
                 };
                 call!(job.once(due, work)).await == Ok(None)
             }

@@ -2,7 +2,7 @@
 
 use super::User;
 use super::failures::{Attempts, Ending, Work};
-use super::ledger::Share;
+use super::ledger::{Progress, Share};
 use quorate_core::locks::MAX_KEY_BYTES;
 use quorate_core::{ClusterEvent, Duration};
 use quorate_driver::{Lease, Shards, WorkError};
@@ -130,15 +130,17 @@ impl User {
 
             let requests = user.serve_inbox(&lease);
             let work = Rc::clone(&program.ledger).work(env.clone(), lease.clone(), Share::EXCLUSIVE, time);
-            attempts.start(lease, ending, first_of(work, requests))
+            attempts.start(lease, ending, first_of(async { _ = work.await }, requests))
         }
     }
 
     pub(super) async fn run_shards(mut self) {
         let start = |user: &mut Self| {
             let ttl = user.draw_ttl();
-            let finish_within = Duration::from_millis(user.random.choose(&[0, 100, 1_000]));
-            let named = call!(user.named.clone().ttl(ttl).finish_within(finish_within));
+            let mut named = call!(user.named.clone().ttl(ttl));
+            if let Some(millis) = user.random.choose(&[None, Some(0), Some(100), Some(1_000)]) {
+                named = call!(named.finish_within(Duration::from_millis(millis)));
+            }
 
             let names = user.program.plan.names();
             let lasting: Vec<_> = names.filter(|_| !user.random.one_in(4)).collect();
@@ -186,7 +188,9 @@ impl User {
             let mut events = user.cluster.events();
 
             let job = call!(user.cluster.job(SCHEDULED).ttl(ttl).every(period));
+            let worker = Rc::new(user.fork());
             let work = move |due, lease| {
+                let worker = Rc::clone(&worker);
                 let program = Rc::clone(&program);
                 let env = env.clone();
                 async move {
@@ -195,7 +199,7 @@ impl User {
                     let luck = env.random() % 16;
                     let is_overdue = has_chaos && luck == 0;
                     let time = if is_overdue { 2 * period } else { period / 16 };
-                    Rc::clone(&program.ledger)
+                    let progress = Rc::clone(&program.ledger)
                         .work(env, lease, Share::EXCLUSIVE, time)
                         .await;
 
@@ -204,7 +208,9 @@ impl User {
                         3 if has_chaos => super::failures::panic_quietly(),
                         _ => {}
                     }
-                    program.ledger.on_run(SCHEDULED, Some(due));
+                    if progress == Progress::Complete {
+                        worker.on_success(SCHEDULED, due);
+                    }
                     Ok(())
                 }
             };

@@ -1,14 +1,14 @@
-//! Steady clocks that drift by more than `drift_permille`, while a time daemon keeps the wall clocks right.
-//!
-//! The checkers excuse such clocks, so these tests compare the ends of the leases themselves.
+//! Steady clocks that drift by as much as the default `drift_permille` allows, whatever their wall clocks do.
 
-use crate::{ms, secs};
+use crate::secs;
 use quorate_checks::{Grant, Stage};
-use quorate_core::{ConsensusProblem, LockRequest, Locks};
+use quorate_core::{LockRequest, Locks};
 use quorate_sim::{Duration, FaultKind, NodeIndex, config};
 
 const FOR_EVER: Duration = secs(10_000);
 const LONGEST: Duration = secs(30);
+/// The drift that the manual allows each clock, in parts per million.
+const PROMISED: i32 = 50_000;
 
 fn start(locks: Locks) -> (Stage, Vec<NodeIndex>) {
     let (mut sim, nodes) = Stage::with_members(1, 3, config().locks(locks).max_ttl(LONGEST));
@@ -41,54 +41,26 @@ fn assert_rival_waits(sim: &mut Stage, held: Grant, rival: NodeIndex) {
     );
 }
 
-fn problem(sim: &Stage, node: NodeIndex) -> Option<ConsensusProblem> {
-    let now = sim.world().clock(sim.host(node));
-    sim.node_of(node).status(now).consensus.problem
-}
-
 #[test]
-fn coordinator_with_a_fast_clock_waits_for_a_partitioned_holder() {
-    for ppm in [40_000, 200_000] {
+fn holder_with_a_slow_clock_stops_before_a_coordinator_with_a_fast_one_moves_on() {
+    // A wall clock either stays right, or runs with its steady clock until a time daemon steps it.
+    for is_stepped in [false, true] {
         let (mut sim, _) = start(Locks::cluster_size(3));
         let leader = sim.leader().unwrap();
         let [holder, rival] = sim.followers().unwrap();
-        drift(&mut sim, &[leader], ppm);
-        sim.run_for(secs(3));
+
+        for (node, ppm) in [(leader, PROMISED), (holder, -PROMISED)] {
+            drift(&mut sim, &[node], ppm);
+            if is_stepped {
+                let host = sim.host(node);
+                sim.inject(FaultKind::Slew { host, ppm }, secs(20));
+            }
+        }
 
         let held = hold(&mut sim, holder);
         sim.partition(&[holder], &[leader, rival]);
         assert_rival_waits(&mut sim, held, rival);
-        assert!(matches!(
-            problem(&sim, leader),
-            Some(ConsensusProblem::ClockDrifts { .. })
-        ));
-        assert_eq!(problem(&sim, rival), None);
     }
-}
-
-#[test]
-fn coordinator_whose_clock_speeds_up_extends_the_deadlines_that_it_has() {
-    let (mut sim, _) = start(Locks::cluster_size(3));
-    let leader = sim.leader().unwrap();
-    let [holder, rival] = sim.followers().unwrap();
-
-    let held = hold(&mut sim, holder);
-    sim.partition(&[holder], &[leader, rival]);
-    drift(&mut sim, &[leader], 40_000);
-    assert_rival_waits(&mut sim, held, rival);
-}
-
-#[test]
-fn holder_with_a_slow_clock_stops_in_time() {
-    let (mut sim, _) = start(Locks::cluster_size(3));
-    let leader = sim.leader().unwrap();
-    let [holder, rival] = sim.followers().unwrap();
-    drift(&mut sim, &[holder], -40_000);
-    sim.run_for(secs(3));
-
-    let held = hold(&mut sim, holder);
-    sim.partition(&[holder], &[leader, rival]);
-    assert_rival_waits(&mut sim, held, rival);
 }
 
 #[test]
@@ -102,7 +74,7 @@ fn new_group_with_fast_clocks_waits_out_its_whole_grace_period() {
 
         let began = sim.now();
         let new: Vec<_> = old.iter().map(|&node| sim.join_at(node, voter.clone())).collect();
-        drift(&mut sim, &new, 100_000);
+        drift(&mut sim, &new, PROMISED);
         let id = sim.request_lock(new[0], LockRequest::new("k").wait(FOR_EVER));
         let grant = sim.await_grant(new[0], id.unwrap(), secs(40)).unwrap();
         assert!(grant.at - began >= LONGEST, "{:?}", grant.at - began);
@@ -118,9 +90,6 @@ fn slewed_wall_clocks_cost_no_lock() {
         sim.inject(FaultKind::Slew { host, ppm }, secs(60));
     }
 
-    sim.run_for(secs(59));
-    assert!(problem(&sim, nodes[0]).is_some_and(|problem| !problem.blocks_locks()));
-    sim.run_for(ms(3_000));
-    assert_eq!(problem(&sim, nodes[0]), None);
+    sim.run_for(secs(62));
     assert!(sim.is_held(held));
 }

@@ -3,6 +3,8 @@
 
 mod endings;
 mod entities;
+mod staying;
+mod weak;
 
 use crate::fixtures::replicas::{Replicas, run, settings};
 use crate::{ms, secs};
@@ -212,13 +214,13 @@ fn revocation_ends_the_wait_for_a_parked_lease() {
 }
 
 #[test]
-fn shutdown_waits_for_a_thread_until_its_limit_and_the_rest_of_the_lease() {
+fn next_holder_waits_for_a_thread_unless_the_shutdown_has_a_limit_of_zero() {
     // Each case has the shutdown's limit, the thread's time after the cancellation, and the expected wait.
     let cases = [
         (secs(0), secs(1), secs(1)..ms(1300)),
         (secs(0), secs(60), secs(1)..TTL + ms(500)),
         (secs(20), secs(9), secs(9)..ms(9300)),
-        (secs(5), secs(60), secs(6)..secs(5) + TTL + ms(500)),
+        (secs(5), secs(60), secs(60)..ms(60_300)),
     ];
 
     for (limit, time, expected) in cases {
@@ -242,7 +244,8 @@ fn graceful_shutdown_stops_a_guard_at_once_and_renews_for_its_thread() {
     let cases = [
         (secs(9), false, secs(9)..ms(9300)),
         (secs(9), true, secs(10)..secs(9) + TTL + ms(500)),
-        (secs(60), false, secs(21)..secs(20) + TTL + ms(500)),
+        (secs(60), false, secs(60)..ms(60_300)),
+        (secs(60), true, secs(61)..secs(60) + TTL + ms(500)),
     ];
 
     for (time, keeps_guard, expected) in cases {
@@ -336,7 +339,7 @@ fn job_times_out_when_its_short_steps_add_up() {
 }
 
 #[test]
-fn run_that_succeeds_before_its_thread_ends_is_recorded_with_the_release() {
+fn run_that_succeeds_before_its_thread_ends_is_recorded_at_once() {
     run(async {
         let (replicas, resource) = start().await;
         let due = replicas[1].system_time();
@@ -346,7 +349,8 @@ fn run_that_succeeds_before_its_thread_ends_is_recorded_with_the_release() {
         };
 
         let first = replicas[1].job(KEY).ttl(TTL).once(due, work).await;
-        assert_eq!(first, Err(JobError::NotRecorded));
+        assert_eq!(first, Ok(Some(())));
+        assert!(replicas[2].job(KEY).last_run().await.unwrap().is_some());
         assert_eq!(resource.users.get(), 1);
 
         assert_eq!(replicas[2].job(KEY).once(due, work).await, Ok(None));

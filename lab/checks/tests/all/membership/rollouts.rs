@@ -20,7 +20,7 @@ macro_rules! changes {
 
 /// The settings that change in a rolling update with each setting for locks.
 const ALWAYS: &[(&str, Change)] = &changes! {
-    bind: "[::]:5001", zone: "new", metadata: b"new", max_voters: 3, drift_permille: 50, lock_ttl: Some(secs(5)),
+    bind: "[::]:5001", zone: "new", metadata: b"new", max_voters: 3, drift_permille: 100, lock_ttl: Some(secs(5)),
     waiter_ttl: secs(10), max_waiters: 8, max_locks: 100, max_lock_bytes: 1 << 16, message_timeout: secs(1),
     max_message_size: 1 << 10, own_thread: false, segmentation_offload: false, may_cast: false;
     heartbeat_interval: ms(250), suspect_timeout: secs(2), heartbeat_timeout: secs(9), probe_timeout: ms(400),

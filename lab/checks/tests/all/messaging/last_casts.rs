@@ -1,4 +1,4 @@
-//! The casts that a replica has accepted just before it stops.
+//! The casts and messages that a replica has accepted just before it stops.
 
 use crate::fixtures::replicas::{Replicas, settings, to_bytes, to_number, with_replicas};
 use crate::{ms, secs};
@@ -26,12 +26,27 @@ enum To {
 
 /// Serves the topic, and returns the numbers that arrive.
 fn collect(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
+    collect_slowly(node, 1, Duration::ZERO)
+}
+
+/// Like [`collect`], with handlers that take this long.
+fn collect_slowly(node: &Cluster, concurrency: usize, time: Duration) -> Rc<RefCell<Vec<u64>>> {
     let arrived = Rc::new(RefCell::new(Vec::new()));
     let numbers = Rc::clone(&arrived);
-    Env::current().spawn(node.byte_topic(TOPIC).concurrency(1).serve(move |message, _| {
-        numbers.borrow_mut().push(to_number(&message));
-        async { Ok(Bytes::new()) }
-    }));
+    Env::current().spawn(
+        node.byte_topic(TOPIC)
+            .concurrency(concurrency)
+            .serve(move |message, _| {
+                let numbers = Rc::clone(&numbers);
+                async move {
+                    if !time.is_zero() {
+                        Env::current().sleep(time).await;
+                    }
+                    numbers.borrow_mut().push(to_number(&message));
+                    Ok(Bytes::new())
+                }
+            }),
+    );
     arrived
 }
 
@@ -116,4 +131,87 @@ fn cast_that_cannot_arrive_delays_a_shutdown_by_at_most_the_message_timeout() {
             assert_eq!(replicas.env.timeout(limit, shutdown).await, Some(()));
         });
     }
+}
+
+#[test]
+fn backlog_of_casts_goes_on_until_the_limit_while_it_makes_progress() {
+    // Each case has the handler's time, the limit, when the shutdown should end, and whether all casts arrive.
+    let cases = [
+        (ms(10), secs(60), secs(25)..secs(30), true),
+        (ms(10), secs(15), secs(15)..secs(16), false),
+        (secs(9999), secs(60), secs(5)..secs(6), false),
+    ];
+
+    for (time, limit, expected, is_complete) in cases {
+        with_replicas(3, async |replicas| {
+            let env = &replicas.env;
+            let arrived = collect_slowly(&replicas[2], 1, time);
+            let topic = replicas[1].byte_topic(TOPIC).without_self();
+            for number in 0..3000 {
+                topic.cast_all(&to_bytes(number)).await.unwrap();
+            }
+
+            // Casts that were made later don't count as progress.
+            let chatter = replicas[1].byte_topic("chatter");
+            env.spawn(async move {
+                while chatter.cast_all(&Bytes::new()).await.is_ok() {
+                    Env::current().sleep(ms(100)).await;
+                }
+            });
+
+            let began = env.now();
+            replicas[1].shutdown_within(limit).await;
+            assert!(expected.contains(&(env.now() - began)), "{:?}", env.now() - began);
+
+            env.sleep(secs(10)).await;
+            assert_eq!(arrived.take().into_iter().eq(0..3000), is_complete);
+        });
+    }
+}
+
+#[test]
+fn plain_shutdown_lets_handlers_finish_each_confirmed_message_although_more_keep_coming() {
+    for (concurrency, pause) in [(1, secs(1)), (256, ms(10))] {
+        with_replicas(3, async |replicas| {
+            let env = &replicas.env;
+            let handled = collect_slowly(&replicas[2], concurrency, ms(50));
+            let topic = replicas[1].byte_topic(TOPIC);
+            let send = async |number| topic.send(replicas[2].id(), &to_bytes(number)).await.is_ok();
+            for number in 0..10 {
+                assert!(send(number).await);
+            }
+
+            let flood = async {
+                let mut confirmed = 10;
+                while send(confirmed).await {
+                    confirmed += 1;
+                    env.sleep(pause).await;
+                }
+                confirmed
+            };
+            let stop = async {
+                env.timeout(secs(1), replicas[2].shutdown()).await.unwrap();
+                handled.take()
+            };
+
+            let (confirmed, handled) = zip(flood, stop).await;
+            assert!(
+                (0..confirmed).all(|number| handled.contains(&number)),
+                "{confirmed}: {handled:?}"
+            );
+        });
+    }
+}
+
+#[test]
+fn handler_that_hangs_costs_a_plain_shutdown_ten_seconds() {
+    with_replicas(3, async |replicas| {
+        let env = &replicas.env;
+        collect_slowly(&replicas[2], 1, secs(9999));
+        let topic = replicas[1].byte_topic(TOPIC);
+        topic.send(replicas[2].id(), &to_bytes(0)).await.unwrap();
+
+        assert_eq!(env.timeout(ms(9900), replicas[2].shutdown()).await, None);
+        assert_eq!(env.timeout(secs(1), replicas[2].shutdown()).await, Some(()));
+    });
 }

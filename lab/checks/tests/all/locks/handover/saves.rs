@@ -141,18 +141,27 @@ fn save_that_hangs_costs_ten_seconds_and_no_other_save() {
 }
 
 #[test]
-fn shutdown_waits_only_for_shards_with_an_inbox_or_a_limit() {
+fn shutdown_waits_only_for_shards_that_ask_for_time() {
     const SAVE: Duration = secs(4);
 
-    // Each case has whether the work opens an inbox, its `finish_within`, and whether it gets to save.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    enum Habit {
+        IgnoresCue,
+        WatchesCue,
+        OpensInbox,
+    }
+
+    // Each case has what the work does, its `finish_within`, and whether it gets to save.
     let cases = [
-        (false, None, false),
-        (false, Some(Duration::ZERO), false),
-        (false, Some(secs(1)), true),
-        (true, None, true),
+        (Habit::IgnoresCue, None, false),
+        (Habit::IgnoresCue, Some(secs(1)), true),
+        (Habit::WatchesCue, None, true),
+        (Habit::WatchesCue, Some(Duration::ZERO), false),
+        (Habit::OpensInbox, None, true),
+        (Habit::OpensInbox, Some(Duration::ZERO), true),
     ];
 
-    for (has_inbox, limit, saves) in cases {
+    for (habit, limit, saves) in cases {
         with_replicas(3, async |replicas| {
             let cluster = &replicas[1];
             let mut shards = cluster.shards("shards", 1).ttl(secs(3));
@@ -162,8 +171,13 @@ fn shutdown_waits_only_for_shards_with_an_inbox_or_a_limit() {
 
             let has_saved = &Cell::new(false);
             let work = shards.run(|_, lease: Lease| async move {
-                let _inbox = has_inbox.then(|| cluster.byte_topic("requests").inbox(&lease));
-                lease.finish_requested().await;
+                let _inbox =
+                    (habit == Habit::OpensInbox).then(|| cluster.byte_topic("requests").inbox(&lease));
+                if habit == Habit::WatchesCue {
+                    lease.finish_requested().await;
+                } else {
+                    cluster.leaving().await;
+                }
                 take(SAVE).await?;
                 has_saved.set(lease.is_held());
                 Ok(())
@@ -175,7 +189,7 @@ fn shutdown_waits_only_for_shards_with_an_inbox_or_a_limit() {
             };
 
             assert_eq!(zip(work, stop).await.0, Ok(()));
-            assert_eq!(has_saved.get(), saves, "{has_inbox}, {limit:?}");
+            assert_eq!(has_saved.get(), saves, "{habit:?}, {limit:?}");
         });
     }
 }
@@ -237,11 +251,10 @@ fn other_work_neither_delays_nor_disturbs_the_saves() {
         let single = env.spawn(cluster.lock("single").run(|_| pending::<()>()));
         env.spawn(cluster.byte_topic("stuck").serve(|_, _| pending()));
         env.sleep(secs(5)).await;
-        cluster
-            .byte_topic("stuck")
-            .cast(cluster.id(), &Bytes::new())
-            .await
-            .unwrap();
+        let caller = replicas[2].byte_topic("stuck").timeout(secs(60));
+        let id = cluster.id();
+        env.spawn(async move { caller.request(id, &Bytes::new()).await });
+        env.sleep(ms(100)).await;
 
         let loops = async {
             for task in [leader, schedule, shard] {

@@ -3,9 +3,10 @@
 use super::{KEY, Resource, start};
 use crate::fixtures::replicas::{Replicas, run};
 use crate::{ms, secs};
-use futures_lite::future::{poll_once, zip};
+use bytes::Bytes;
+use futures_lite::future::{or, poll_once, zip};
 use quorate_sim::quorate::locks::{RunGuard, RunOutcome, RunPlan};
-use quorate_sim::quorate::{JobError, Lease, LockBuilder, LockError, LockGuard};
+use quorate_sim::quorate::{Inbox, JobError, Lease, LockBuilder, LockError, LockGuard};
 use quorate_sim::{Cluster, Duration, Env};
 use std::cell::Cell;
 use std::future::pending;
@@ -41,6 +42,9 @@ enum Ending {
     OnceSucceeds,
     OnceFails,
     LeaderReturns,
+    ScheduledRunSucceeds,
+    ShardReturns,
+    InstanceReturns,
 }
 
 /// What happens to the lock while its holder works.
@@ -50,15 +54,34 @@ enum Disturbance {
     Revocation,
     Shutdown,
     GracefulShutdown,
+    /// A graceful shutdown whose limit is up before the work has ended.
+    HurriedShutdown,
+    AbruptShutdown,
 }
 
 impl Disturbance {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 6] = [
         Self::None,
         Self::Revocation,
         Self::Shutdown,
         Self::GracefulShutdown,
+        Self::HurriedShutdown,
+        Self::AbruptShutdown,
     ];
+
+    async fn strike(self, holder: &Cluster, other: &Cluster, token: u64) {
+        let env = Env::current();
+        let limit = match self {
+            Self::None => return,
+            Self::Revocation => return assert_eq!(other.revoke(token).await, Ok(true)),
+            Self::Shutdown => return assert_eq!(env.timeout(TTL + WORK, holder.shutdown()).await, Some(())),
+            Self::GracefulShutdown => 3 * TTL,
+            Self::HurriedShutdown => WORK / 2,
+            Self::AbruptShutdown => Duration::ZERO,
+        };
+        let shutdown = env.timeout(limit + TTL + WORK, holder.shutdown_within(limit));
+        assert_eq!(shutdown.await, Some(()));
+    }
 }
 
 impl Ending {
@@ -81,6 +104,9 @@ impl Ending {
             Self::OnceSucceeds,
             Self::OnceFails,
             Self::LeaderReturns,
+            Self::ScheduledRunSucceeds,
+            Self::ShardReturns,
+            Self::InstanceReturns,
         ];
         [&kinds.map(Self::Drop)[..], &kinds.map(Self::Release), &others].concat()
     }
@@ -103,6 +129,8 @@ impl Ending {
             Self::Drop(Kind::Semaphore) | Self::Release(Kind::Semaphore) => {
                 cluster.semaphore(KEY, 3).units(2)
             }
+            Self::ShardReturns => cluster.lock(format!("shard:{KEY}/0")),
+            Self::InstanceReturns => cluster.lock(format!("entities:{KEY}/0")),
             _ => cluster.lock(KEY),
         }
     }
@@ -110,6 +138,19 @@ impl Ending {
     /// Takes the lock, passes its lease to `begin`, and gives the lock up when the work has ended.
     async fn hold<F: Future<Output = ()>>(self, cluster: &Cluster, begin: impl Fn(Lease) -> F) {
         let env = Env::current();
+
+        // A loop is dropped before it can start its work again.
+        let has_begun = Cell::new(false);
+        let begin = |lease| {
+            has_begun.set(true);
+            begin(lease)
+        };
+        let work_is_over = async {
+            until(|| has_begun.get()).await;
+            env.sleep(WORK + PROMPTLY / 2).await;
+            Ok(())
+        };
+
         match self {
             Self::Drop(Kind::Run) => {
                 let guard = acquire_run(cluster).await;
@@ -175,9 +216,41 @@ impl Ending {
                     begin(lease).await;
                     Ok(())
                 });
-                env.timeout(WORK + PROMPTLY, lead).await;
+                or(lead, work_is_over).await.unwrap();
+            }
+            Self::ScheduledRunSucceeds => {
+                let job = cluster.job(KEY).catch_up().every(secs(3600));
+                let runs = job.run(async |_, lease| {
+                    begin(lease).await;
+                    Ok::<_, &str>(())
+                });
+                or(runs, work_is_over).await.unwrap();
+            }
+            Self::ShardReturns => {
+                let shards = cluster.shards(KEY, 1).run(async |_, lease| {
+                    begin(lease).await;
+                    Ok(())
+                });
+                or(shards, work_is_over).await.unwrap();
+            }
+            Self::InstanceReturns => {
+                let entities = cluster.byte_topic(KEY).entities().shards(1).ttl(TTL);
+                let owner = entities.clone().run(async |_, mut inbox: Inbox<Bytes, Bytes>| {
+                    let (_, reply) = inbox.next().await.ok_or("no request")?;
+                    reply.send(Bytes::new());
+                    begin(inbox.lease()).await;
+                    Ok(())
+                });
+                let request = async { entities.request("key", &Bytes::new()).await.unwrap() };
+                zip(or(owner, work_is_over), request).await.0.unwrap();
             }
         }
+    }
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    while !condition() {
+        Env::current().sleep(ms(1)).await;
     }
 }
 
@@ -226,19 +299,16 @@ async fn check_handover(ending: Ending, disturbance: Disturbance, thread_time: D
     });
 
     let disturb = async {
+        until(|| token.get() > 0).await;
         env.sleep(WORK / 4).await;
-        match disturbance {
-            Disturbance::None => {}
-            Disturbance::Revocation => assert_eq!(replicas[0].revoke(token.get()).await, Ok(true)),
-            Disturbance::Shutdown => replicas[1].shutdown().await,
-            Disturbance::GracefulShutdown => replicas[1].shutdown_within(3 * TTL).await,
-        }
+        disturbance.strike(&replicas[1], &replicas[0], token.get()).await;
     };
 
     let rival = async {
+        until(|| token.get() > 0).await;
         env.sleep(PROMPTLY).await;
         let guard = ending.rival(&replicas[2]).wait(secs(60)).await.expect(&case);
-        let is_stopped = matches!(disturbance, Disturbance::Revocation | Disturbance::Shutdown);
+        let is_stopped = matches!(disturbance, Disturbance::Revocation | Disturbance::AbruptShutdown);
         if thread_time > TTL && (is_stopped || ending.is_explicit()) {
             let waited = thread_time - (thread_ends.get() - env.now());
             assert!(

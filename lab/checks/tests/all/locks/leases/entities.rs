@@ -7,9 +7,10 @@ use crate::logs::run_logged;
 use crate::{ms, secs};
 use bytes::Bytes;
 use quorate_sim::quorate::messages::HandlerError;
-use quorate_sim::quorate::{Inbox, Lease};
+use quorate_sim::quorate::{Inbox, Lease, WeakLease};
 use quorate_sim::{Duration, Task};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 const KEYS: u32 = 60;
@@ -20,7 +21,7 @@ const SPECIAL: &str = "0";
 #[derive(Clone, Copy, Debug)]
 enum Habit {
     None,
-    ParksLease,
+    ParksWeakLease,
     /// Saves on a thread that takes this long, and has the lease.
     SavesWithLease(Duration),
     SavesWithoutLease(Duration),
@@ -41,7 +42,7 @@ struct Service {
     replicas: Replicas,
     habit: Habit,
     row: Rc<Resource>,
-    parked: Rc<RefCell<Vec<Lease>>>,
+    parked: Rc<RefCell<Vec<WeakLease>>>,
 }
 
 impl Service {
@@ -61,8 +62,8 @@ impl Service {
 
         let function = move |key: String, inbox: Inbox<Bytes, Bytes>| {
             let habit = if key == SPECIAL { habit } else { Habit::None };
-            if matches!(habit, Habit::ParksLease) {
-                parked.borrow_mut().push(inbox.lease());
+            if matches!(habit, Habit::ParksWeakLease) {
+                parked.borrow_mut().push(inbox.lease().weak());
             }
             if key == SPECIAL {
                 row.spawn(None, Duration::ZERO);
@@ -121,7 +122,7 @@ async fn serve(mut inbox: Inbox<Bytes, Bytes>, habit: Habit, row: Rc<Resource>) 
     acknowledge_requests(&mut inbox).await;
 
     match habit {
-        Habit::None | Habit::ParksLease => {}
+        Habit::None | Habit::ParksWeakLease => {}
         Habit::SavesWithLease(time) => row.spawn(inbox.lease(), time).await,
         Habit::SavesWithoutLease(time) => row.spawn(None, time).await,
     }
@@ -181,14 +182,11 @@ fn shut_down(habit: Habit) -> Outcome {
 }
 
 #[test]
-fn parked_lease_delays_a_rollout_but_fails_no_request() {
-    let usual = roll_out(Habit::None);
-    assert!(usual.failed == 0 && usual.slowest_stop < secs(1));
-
-    let parked = roll_out(Habit::ParksLease);
-    assert_eq!(parked.failed, 0);
-    assert!((secs(1)..ms(3500)).contains(&parked.slowest_request));
-    assert!((secs(1)..secs(4)).contains(&parked.slowest_stop));
+fn parked_weak_lease_does_not_delay_a_rollout() {
+    for habit in [Habit::None, Habit::ParksWeakLease] {
+        let outcome = roll_out(habit);
+        assert!(outcome.failed == 0 && outcome.slowest_stop < secs(1));
+    }
 }
 
 #[test]
@@ -200,17 +198,19 @@ fn lease_in_a_blocking_save_costs_nothing_if_the_save_ends_in_time() {
     }
 }
 
-/// The instance is dropped after `finish_within` (10 s), and its shard's lease lasts for at least 2 s more.
+/// The instance is dropped after `finish_within` (10 s).
 #[test]
-fn next_owner_waits_for_an_overdue_save_until_the_lease_expires() {
+fn next_owner_waits_for_an_overdue_save_that_has_a_lease() {
     for scenario in [rebalance, shut_down] {
         assert_eq!(scenario(Habit::SavesWithoutLease(ms(11_500))).overlaps, 1);
         assert_eq!(scenario(Habit::SavesWithLease(ms(11_500))).overlaps, 0);
-
-        let endless = scenario(Habit::SavesWithLease(secs(600)));
-        assert_eq!(endless.overlaps, 1);
-        assert!(endless.slowest_stop < secs(14));
+        assert_eq!(scenario(Habit::SavesWithLease(secs(19))).overlaps, 0);
     }
+
+    // The limit, and then the shard's ttl.
+    let endless = shut_down(Habit::SavesWithLease(secs(600)));
+    assert_eq!(endless.overlaps, 0);
+    assert!(endless.slowest_stop < secs(18));
 }
 
 #[test]
@@ -247,36 +247,102 @@ fn next_instance_on_the_same_replica_waits_for_the_thread_of_its_predecessor() {
 }
 
 #[test]
-fn lease_that_is_never_dropped_ends_before_the_next_instance_starts() {
+fn forgotten_leases_block_only_their_keys_until_they_are_revoked() {
+    const HOGS: usize = 200;
+
     run_logged(async |log| {
-        let replicas = Replicas::start(1, settings()).await;
-        let entities = replicas[0]
-            .byte_topic("rows")
-            .timeout(secs(30))
-            .entities()
-            .shards(1);
+        let replicas = Replicas::start(2, settings()).await;
+        let env = &replicas.env;
+        let entities = |number: usize| replicas[number].byte_topic("rows").entities().shards(2);
         let leases = Rc::<RefCell<Vec<Lease>>>::default();
 
+        // Each instance answers one request, and parks its lease if that asks for it.
         let parked = Rc::clone(&leases);
         let function = move |_, mut inbox: Inbox<Bytes, Bytes>| {
-            parked.borrow_mut().push(inbox.lease());
+            let parked = Rc::clone(&parked);
             async move {
-                let (_, reply) = inbox.next().await.ok_or("no request")?;
+                let (request, reply) = inbox.next().await.ok_or("no request")?;
+                if request == "park" {
+                    parked.borrow_mut().push(inbox.lease());
+                }
                 reply.send(Bytes::new());
                 Ok(())
             }
         };
-        replicas.env.spawn(entities.clone().run(function));
-        entities.request(SPECIAL, &Bytes::new()).await.unwrap();
+        let ask = async |key: &str, request: &'static str| entities(1).request(key, &request.into()).await;
 
-        // The time to save, and then the rest of the shard's lease.
-        let began = replicas[0].now();
-        entities.request(SPECIAL, &Bytes::new()).await.unwrap();
-        let took = replicas[0].now() - began;
-        assert!((secs(10)..secs(14)).contains(&took), "{took:?}");
-
-        let leases = leases.take();
-        assert!(leases[0].remaining().is_zero() && leases[0].token() < leases[1].token());
+        env.spawn(entities(0).run(function.clone()));
+        for hog in 0..HOGS {
+            ask(&format!("hog {hog}"), "park").await.unwrap();
+        }
+        assert!(!ask("hog 0", "read").await.unwrap_err().may_have_run());
         assert_eq!(log.containing("`Lease` of its previous instance").len(), 1);
+
+        // One of the shards has to move, but keeps serving while it can't.
+        env.spawn(entities(1).run(function));
+        for bystander in 0..90 {
+            env.timeout(ms(100), ask(&bystander.to_string(), "read"))
+                .await
+                .unwrap()
+                .unwrap();
+            env.sleep(secs(1)).await;
+        }
+        assert_eq!(replicas.stats(1).await.shards_running, 0);
+
+        let blocked = replicas[1].list_failures().await.leases;
+        assert_eq!(blocked.count, HOGS);
+        let first = leases.borrow()[0].weak();
+        let failure = &blocked.first[&format!("{} (entity hog 0)", first.key())];
+        assert!(failure.error.contains(&format!("--token {}", first.token())));
+
+        let tokens: BTreeSet<_> = leases.borrow().iter().map(Lease::token).collect();
+        for token in tokens {
+            assert_eq!(replicas[1].revoke(token).await, Ok(true));
+        }
+        env.sleep(secs(4)).await;
+        ask("hog 0", "read").await.unwrap();
+        assert_eq!(replicas[1].list_failures().await.leases.count, 0);
+    });
+}
+
+#[test]
+fn shard_serves_its_other_keys_until_the_thread_of_a_dropped_instance_has_ended() {
+    run(async {
+        let replicas = Replicas::start(2, settings()).await;
+        let env = &replicas.env;
+        let entities = |number: usize| replicas[number].byte_topic("rows").entities().shards(1);
+        let row = Rc::<Resource>::default();
+
+        let written = Rc::clone(&row);
+        let function = move |key: String, mut inbox: Inbox<Bytes, Bytes>| {
+            let row = Rc::clone(&written);
+            async move {
+                while let Some((_, reply)) = inbox.next().await {
+                    reply.send(Bytes::new());
+                    if key == SPECIAL {
+                        row.spawn(inbox.lease(), secs(40)).await;
+                    }
+                }
+                Ok(())
+            }
+        };
+        env.spawn(entities(0).run(function.clone()));
+        entities(1).request(SPECIAL, &Bytes::new()).await.unwrap();
+        env.spawn(entities(1).run(function));
+        env.sleep(secs(1)).await;
+
+        let leaving = replicas[0].clone();
+        env.spawn(async move { leaving.shutdown_within(secs(120)).await });
+        while row.users.get() > 0 {
+            let other = env
+                .timeout(ms(100), entities(1).request("other", &Bytes::new()))
+                .await;
+            assert!(matches!(other, Some(Ok(_))), "{other:?}");
+            env.sleep(secs(1)).await;
+        }
+
+        entities(1).request(SPECIAL, &Bytes::new()).await.unwrap();
+        assert_eq!(replicas.stats(1).await.shards_running, 1);
+        assert_eq!(row.overlaps.get(), 0);
     });
 }
