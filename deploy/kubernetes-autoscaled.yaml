@@ -158,7 +158,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: rooms
-          image: registry.example.com/rooms:0.3.0
+          image: registry.example.com/rooms:0.4.0
           command: [/usr/local/bin/rooms]
           env:
             - name: HTTP_BIND

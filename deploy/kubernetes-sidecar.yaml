@@ -99,7 +99,7 @@ spec:
         - name: quorate
           # A sidecar starts before the application, and stops after it.
           restartPolicy: Always
-          image: registry.example.com/quorate:0.3.0
+          image: registry.example.com/quorate:0.4.0
           # Without a token, this address serves only the probes and the metrics.
           args: [agent, --socket-group=1000, "--http=[::]:5080", --http-public-metrics]
           env:

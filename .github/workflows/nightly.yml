@@ -33,13 +33,13 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v7
-      - run: docker build --file examples/rooms/Containerfile --tag registry.example.com/rooms:0.3.0 .
-      - run: docker build --file deploy/Containerfile --tag registry.example.com/quorate:0.3.0 .
+      - run: docker build --file examples/rooms/Containerfile --tag registry.example.com/rooms:0.4.0 .
+      - run: docker build --file deploy/Containerfile --tag registry.example.com/quorate:0.4.0 .
       - uses: helm/kind-action@v1
         with:
           cluster_name: kind
           config: .ci/kind.yaml
-      - run: kind load docker-image registry.example.com/rooms:0.3.0 registry.example.com/quorate:0.3.0
+      - run: kind load docker-image registry.example.com/rooms:0.4.0 registry.example.com/quorate:0.3.0
       # kind waits only for its control plane.
       - run: kubectl --context kind-kind wait nodes --all --for=condition=Ready --timeout=5m
       - run: .ci/pods --context kind-kind
