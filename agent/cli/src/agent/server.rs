@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::time::{Sleep, sleep};
 use tower_service::Service as _;
 
@@ -148,19 +148,25 @@ async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io:
     let server = Server::new("the --http address", capacities().tcp, api, cluster);
 
     while let Some(((stream, addr), slot)) = server.admit(|| listener.accept()).await {
-        // Without these options, a partitioned client would keep its lock for a quarter of an hour. That is
-        // also the only consequence if the system refuses them.
-        let socket = SockRef::from(&stream);
-        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
-        #[cfg(target_os = "linux")]
-        let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
-
+        set_options(&stream);
         tokio::spawn(server.serve(stream, slot, Caller::new(&addr.to_string()), None));
     }
 
     drop(listener);
     server.slots.all_free().await;
     Ok(())
+}
+
+/// Sets the options of a client's connection. It also works if the system refuses them.
+fn set_options(stream: &TcpStream) {
+    // Without these, a partitioned client would keep its lock for a quarter of an hour.
+    let socket = SockRef::from(stream);
+    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
+    #[cfg(target_os = "linux")]
+    let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
+
+    // A grant follows its response's head, and would otherwise wait 40 ms for the client's delayed ACK.
+    let _ = stream.set_nodelay(true);
 }
 
 /// The connections of one listener.
@@ -367,6 +373,17 @@ impl hyper::body::Body for TimelyBody {
 mod tests {
     use super::*;
     use core::future::ready;
+
+    #[tokio::test]
+    async fn small_writes_to_a_client_are_not_delayed() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (stream, _) = listener.accept().await.unwrap();
+
+        assert!(!stream.nodelay().unwrap());
+        set_options(&stream);
+        assert!(stream.nodelay().unwrap());
+    }
 
     #[tokio::test]
     async fn other_task_runs_between_answers_that_need_no_wait() {
