@@ -46,7 +46,7 @@ use details::MissingDetails;
 use detector::Detector;
 use exchange::Exchanges;
 use full_size::FullSize;
-use gossip::Gossip;
+use gossip::{Gossip, News};
 use heal::LostMembers;
 use leave::Leave;
 use peers::Peers;
@@ -289,7 +289,8 @@ impl Membership {
     fn send_gossip(&mut self, cx: &mut Context<'_>) {
         let has_new_details = self.table.own_details_mut().publish();
         if has_new_details {
-            self.spread(cx, self.table.me());
+            let news = News::of_details(self.table.own_details().latest.is_leaving);
+            self.gossip.add(cx.config, self.table.me(), news);
         }
 
         let count = self.peers.ids().len().min(GOSSIP_FANOUT);

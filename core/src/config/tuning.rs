@@ -97,8 +97,8 @@ tuning! {
 
     // Only quorate's simulator and tests change these values. They are not part of the API.
     internal {
-        /// How long a SWIM probe waits for an answer before other members probe the same target. 10 ms to
-        /// 10 s, capped at `heartbeat_interval`. Default 200 ms.
+        /// How long a SWIM probe and its repeat wait for an answer before other members probe the same target. 10 ms
+        /// to 10 s, capped at `heartbeat_interval`. Default 200 ms.
         probe_timeout: Duration = ms(200),
         /// Interval between gossip rounds while there is news, 20 ms to 10 s. Default 200 ms.
         gossip_interval: Duration = ms(200),

@@ -14,7 +14,7 @@ use super::neighbours::Neighbours;
 use super::peers::Peers;
 use super::scope::{Scope, Timer, Timing};
 use super::suspicion::{Health, Suspicion};
-use crate::base::{IdMap, Instant, NodeId, SMALL_CLUSTER, Usage};
+use crate::base::{Duration, IdMap, Instant, NodeId, SMALL_CLUSTER, Usage};
 use crate::config::Config;
 use crate::context::BadFrame;
 use crate::wire::{Wire as _, kind};
@@ -45,9 +45,9 @@ enum Check {
     Idle,
     /// A SWIM probe is in progress.
     Probe {
+        /// The number of its first datagram.
         number: ProbeNumber,
-        /// Whether indirect probes were requested.
-        indirect: bool,
+        stage: ProbeStage,
         /// Whether the deadline was extended once because timers ran late.
         extended: bool,
     },
@@ -56,6 +56,46 @@ enum Check {
         /// Whether this node itself has suspected it since the last evidence of life.
         suspected: bool,
     },
+}
+
+/// How far a probe has come. Each stage begins with a datagram to the member, because most silences are lost datagrams,
+/// and an echo of any of them counts. Two stages share each wait, so the repeats delay no suspicion.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProbeStage {
+    Direct,
+    DirectRepeat,
+    /// Helpers are probing the member too.
+    Indirect,
+    IndirectRepeat,
+}
+
+impl ProbeStage {
+    const fn next(self) -> Option<Self> {
+        match self {
+            Self::Direct => Some(Self::DirectRepeat),
+            Self::DirectRepeat => Some(Self::Indirect),
+            Self::Indirect => Some(Self::IndirectRepeat),
+            Self::IndirectRepeat => None,
+        }
+    }
+
+    const fn ends_wait(self) -> bool {
+        matches!(self, Self::DirectRepeat | Self::IndirectRepeat)
+    }
+
+    /// Returns the wait of which this stage is one half.
+    fn wait(self, config: &Config) -> Duration {
+        let direct = config.tuning.probe_timeout;
+        match self {
+            Self::Direct | Self::DirectRepeat => direct,
+            // The helpers get the rest of the protocol period, but no less time than a direct probe.
+            Self::Indirect | Self::IndirectRepeat => config
+                .tuning
+                .heartbeat_interval
+                .saturating_sub(direct)
+                .max(direct),
+        }
+    }
 }
 
 /// The detector's state for one member. The fields that every heartbeat touches come first.
@@ -350,14 +390,14 @@ impl Detector {
         let number = self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO);
         watch.check = Check::Probe {
             number,
-            indirect: false,
+            stage: ProbeStage::Direct,
             extended: false,
         };
         if cx.table.is_suspect(id) {
             cx.notify(id);
         }
 
-        let timeout = self.health.scale(cx.config.tuning.probe_timeout);
+        let timeout = self.health.scale(ProbeStage::Direct.wait(cx.config) / 2);
         cx.arm(Timer::Probe(id), timeout);
         true
     }
@@ -374,7 +414,7 @@ impl Detector {
         }
     }
 
-    /// Handles a missing echo: requests indirect probes, or suspects the member if that was done already.
+    /// Handles a missing echo: moves the probe to its next stage, or suspects the member after the last.
     pub(super) fn probe_due(
         &mut self,
         cx: &mut Scope<'_>,
@@ -383,35 +423,25 @@ impl Detector {
         timing: Timing,
     ) -> Option<Verdict> {
         let watch = self.watches.get_mut(&id)?;
-        let Check::Probe {
-            indirect, extended, ..
-        } = &mut watch.check
-        else {
+        let Check::Probe { stage, extended, .. } = &mut watch.check else {
             return None;
         };
 
-        // Indirect probes get the rest of the protocol period, but no less time than a direct probe.
-        let direct_timeout = cx.config.tuning.probe_timeout;
-        let rest = cx.config.tuning.heartbeat_interval.saturating_sub(direct_timeout);
-        let indirect_timeout = rest.max(direct_timeout);
-
         // If this node was paused, the answer may be waiting in the socket. Repeat the current wait, but only
         // once.
-        if timing == Timing::Late && !*extended {
+        if timing == Timing::Late && !*extended && stage.ends_wait() {
             *extended = true;
-            let timeout = if *indirect {
-                indirect_timeout
-            } else {
-                direct_timeout
-            };
-            cx.arm(Timer::Probe(id), self.health.scale(timeout));
+            cx.arm(Timer::Probe(id), self.health.scale(stage.wait(cx.config)));
             return None;
         }
 
-        if !*indirect {
-            *indirect = true;
-            watch.request_help(cx, peers, &mut self.prober, id);
-            cx.arm(Timer::Probe(id), self.health.scale(indirect_timeout));
+        if let Some(next) = stage.next() {
+            *stage = next;
+            self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO);
+            if next == ProbeStage::Indirect {
+                watch.request_help(cx, peers, &mut self.prober, id);
+            }
+            cx.arm(Timer::Probe(id), self.health.scale(next.wait(cx.config) / 2));
             return None;
         }
 

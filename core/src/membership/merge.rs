@@ -6,6 +6,7 @@
 use super::details::Details;
 use super::detector::Verdict;
 use super::exchange::arm_compare;
+use super::gossip::News;
 use super::leave::QUIET;
 use super::peers::Purpose;
 use super::record::{Flags, Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
@@ -296,7 +297,8 @@ impl Membership {
         }
 
         if earlier.is_some_and(|earlier| earlier < details.version) {
-            self.spread(cx, id);
+            self.gossip
+                .add(cx.config, id, News::of_details(details.is_leaving));
             self.expedite_gossip(cx);
         }
         has_changed
@@ -581,9 +583,9 @@ impl Membership {
         }
     }
 
-    /// Starts gossiping a process's record.
+    /// Starts gossiping a process's new state.
     pub(super) fn spread(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        self.gossip.add(cx.config, id);
+        self.gossip.add(cx.config, id, News::State);
         if !self.peers.ids().is_empty() {
             self.gossip.arm(lend!(self, cx));
         }

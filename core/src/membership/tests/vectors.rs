@@ -129,6 +129,19 @@ fn gossip(record: &Record) -> Vec<u8> {
     body
 }
 
+/// Returns the request for help that follows a new process's first probe, which C doesn't answer.
+fn probe_request() -> Vec<u8> {
+    let mut a = LoneNode::new();
+    a.open_session(B, 2);
+    a.receive(B, kind::JOIN, &join(2));
+    a.receive(B, kind::GOSSIP, &gossip(&record(C, 3, State::Alive)));
+
+    for timer in [Timer::Period, Timer::Probe(C), Timer::Probe(C)] {
+        a.with(|m, cx| m.handle_timer(cx, timer, Timing::OnTime));
+    }
+    a.take_frame(kind::PROBE_REQUEST)
+}
+
 #[test]
 fn membership_frames_match_vectors() {
     let mut a = LoneNode::new();
@@ -169,7 +182,7 @@ fn membership_frames_match_vectors() {
     a.receive(B, kind::GOSSIP, &gossip(&suspect));
     vectors.push(("membership.gossip", a.take_frame(kind::GOSSIP)));
 
-    vectors.push(("membership.probe_request", a.wait_for(kind::PROBE_REQUEST)));
+    vectors.push(("membership.probe_request", probe_request()));
 
     for n in 4..=8 {
         let peer = NodeId::from_bytes([n; 16]);
