@@ -11,7 +11,7 @@ use quorate_core::locks::{LockCall, LockMessage};
 use quorate_core::tap::Content;
 use quorate_sim::lab::{Observer, SimEvent};
 use quorate_sim::quorate::{Entities, LockError, MessageError};
-use quorate_sim::{Cluster, Duration, Env, Idle, Link, Sim, World};
+use quorate_sim::{Cluster, Duration, Env, Idle, Instant, Link, Sim, World};
 use std::cell::RefCell;
 use std::future::pending;
 use std::rc::Rc;
@@ -181,6 +181,72 @@ fn requests_for_shards_without_owner_share_one_list() {
             assert!(request.result.is_ok() && request.ended < ms(2_300), "{request:?}");
         }
     });
+}
+
+/// Runs shards on all replicas, and returns those of the replica `owner`.
+async fn run_shards(replicas: &Replicas, count: usize, owner: usize) -> Vec<usize> {
+    for replica in 0..count {
+        let topic = replicas[replica].byte_topic("t");
+        let shards = replicas[replica].shards("s", SHARDS);
+        let run = shards.run(move |_, lease| echo_requests(topic.inbox(&lease)));
+        replicas.env.spawn(run);
+    }
+    replicas.env.sleep(secs(40)).await;
+
+    let mut owned = Vec::new();
+    for shard in 0..SHARDS {
+        if replicas[0].shards("s", SHARDS).owner(shard).await == Ok(Some(replicas[owner].id())) {
+            owned.push(shard);
+        }
+    }
+    assert!(owned.len() > 8, "{owned:?}");
+    owned
+}
+
+/// Sends a request to each of these shards, and returns when the last has been answered.
+async fn request_patiently(caller: &Cluster, shards: Vec<usize>) -> Instant {
+    let caller = caller.clone();
+    let requests = at_fixed_rate(shards.len() as u32, ms(1), move |number| {
+        let shard = shards[number as usize];
+        let topic = caller.byte_topic("t").timeout(secs(60));
+        let set = caller.shards("s", SHARDS);
+        async move { set.request(shard, &topic, &Bytes::new()).await }
+    });
+    assert!(requests.await.iter().all(|request| request.result.is_ok()));
+    Env::current().now()
+}
+
+#[test]
+fn callers_wait_for_the_locks_of_a_dead_owner_without_listing_them() {
+    for delay in [ms(1), ms(50)] {
+        run_with_pages(delay, async |pages| {
+            // The coordinator's own lists are not counted, and the last replica only calls.
+            let replicas = Replicas::start(3, settings()).await;
+            let env = &replicas.env;
+            let owned = run_shards(&replicas, 2, 1).await;
+            env.crash(replicas[1].id());
+            env.sleep(secs(4)).await;
+
+            let watch = async {
+                env.sleep(secs(1)).await;
+                pages.take();
+                env.sleep(secs(4)).await;
+                let count = pages.take().len();
+                assert!(count <= 5 * owned.len(), "{count} pages in 4 s");
+
+                while replicas.stats(0).await.shards_running < SHARDS as u64 {
+                    env.sleep(ms(5)).await;
+                }
+                env.now()
+            };
+            let (answered_at, moved_at) = zip(request_patiently(&replicas[2], owned.clone()), watch).await;
+            assert!(
+                answered_at - moved_at < ms(220) + delay * 12,
+                "{:?}",
+                answered_at - moved_at
+            );
+        });
+    }
 }
 
 #[test]
