@@ -255,7 +255,10 @@ impl<S> Job<S> {
     /// Acquires the job's lock, and reads its record. `began` is the time of the caller's first attempt.
     async fn acquire(&self, began: Instant) -> Result<(LockGuard, Reading), LockError> {
         loop {
-            let guard = self.lock.clone().wait(self.wait_left(began)).acquire().await?;
+            let guard = match self.wait_left(began) {
+                Duration::MAX => self.cluster.stand_by(self.lock.clone()).await?,
+                wait => self.lock.clone().wait(wait).acquire().await?,
+            };
 
             let read = self.cluster.read_run(RunQuery::Held(guard.id()));
             let read = guard.run(pin!(read)).await;

@@ -68,6 +68,7 @@ struct Acquire {
     deadline: Deadline,
     stage: Stage,
     is_resumable: bool,
+    waits_for_room: bool,
     /// Since when the leader has answered that the table is full.
     refused_at: Option<Instant>,
     /// The earliest time for its next acquire, once the request has had to give up a number.
@@ -195,6 +196,7 @@ impl Acquires {
                 Stage::Deferred
             },
             is_resumable: false,
+            waits_for_room: true,
             refused_at: None,
             paused_until: None,
         };
@@ -266,6 +268,12 @@ impl Acquires {
     pub(super) fn make_resumable(&mut self, id: LockId) {
         if let Some(acquire) = self.requests.get_mut(&id) {
             acquire.is_resumable = true;
+        }
+    }
+
+    pub(super) fn fail_without_room(&mut self, id: LockId) {
+        if let Some(acquire) = self.requests.get_mut(&id) {
+            acquire.waits_for_room = false;
         }
     }
 

@@ -19,6 +19,19 @@ use alloc::vec::Vec;
 /// clients retry.
 pub(super) const MAX_REVOKERS: usize = 64;
 
+/// The number of waiters that a lock can have even in the last quarter of the table.
+const SHORT_QUEUE: usize = 8;
+
+/// What the leader knows of a request that has arrived again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Retransmission {
+    Unknown,
+    /// It waits in the queue, and has not been answered.
+    Queued,
+    /// It has been answered, or will be.
+    Handled,
+}
+
 impl Leases {
     /// Handles a call from a client.
     ///
@@ -45,8 +58,11 @@ impl Leases {
                 ref spec,
             } => {
                 let receipt = receipt(sent_at);
-                let is_known = self.handle_retransmission(cx, from, request, receipt, round, actions);
-                if is_known || request < lowest_open || cx.cap.is_none() {
+                let found = self.handle_retransmission(cx, from, request, receipt, round, actions);
+                if found == Retransmission::Queued {
+                    actions.reply(from, LockReply::Queued { request });
+                }
+                if found != Retransmission::Unknown || request < lowest_open || cx.cap.is_none() {
                     return;
                 }
 
@@ -206,6 +222,9 @@ impl Leases {
         if spec.wait && self.is_crowded(cx, spec) && self.has_waiter_like(table, from, spec) {
             return Some(Denial::Crowded);
         }
+        if spec.wait && self.takes_reserve(cx, spec) {
+            return Some(Denial::TableFull);
+        }
 
         // Unapplied requests count towards the limits too. There is usually plenty of room, so each check
         // starts with a cheap upper bound and only counts exactly when that bound reaches the limit.
@@ -251,6 +270,21 @@ impl Leases {
 
         let half = cx.limits.max_waiters as usize / 2;
         waiting + self.appended.len() >= half && self.projected_waiters(lock, spec) > half
+    }
+
+    /// Returns whether a request would join a long queue in the last quarter of the table. That room is kept for
+    /// holders and short queues, because each replica can be waiting for thousands of elections and jobs.
+    fn takes_reserve(&self, cx: &LeaseContext<'_>, spec: &LockSpec) -> bool {
+        let total = cx.limits.max_bytes as usize;
+        let used = cx.table.bytes() + self.appended.len() * cost(&spec.key, &spec.metadata);
+        let free = total.saturating_sub(used);
+        if free >= total / 4 {
+            return false;
+        }
+
+        // Enough short queues would fill the table too, so they get shorter still in its last eighth.
+        let longest = (SHORT_QUEUE * free / (total / 8).max(1)).clamp(1, SHORT_QUEUE);
+        self.projected_waiters(cx.table.lock(&spec.key), spec) > longest
     }
 
     /// Returns whether a client has a request for the same lock, with the same priority, that is queued or may
@@ -346,19 +380,25 @@ impl Leases {
         actions: &mut Actions,
     ) {
         let mut unknown = Vec::new();
+        let mut queued = None;
         for &request in requests {
-            let is_known = self.handle_retransmission(cx, from, request, receipt, round, actions);
-            if !is_known {
-                unknown.push(request);
+            match self.handle_retransmission(cx, from, request, receipt, round, actions) {
+                Retransmission::Unknown => unknown.push(request),
+                Retransmission::Queued => queued = Some(request),
+                Retransmission::Handled => {}
             }
         }
 
+        // The client knows that these requests are queued, so one reply is enough to show that its call has arrived.
+        if let Some(request) = queued {
+            actions.reply(from, LockReply::Queued { request });
+        }
         if !unknown.is_empty() {
             actions.reply(from, LockReply::Unknown { requests: unknown });
         }
     }
 
-    /// Handles a retransmission of a request. Returns `false` if the leader does not know the request yet.
+    /// Handles a retransmission of a request.
     fn handle_retransmission(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -367,21 +407,20 @@ impl Leases {
         receipt: Receipt,
         round: Round,
         actions: &mut Actions,
-    ) -> bool {
+    ) -> Retransmission {
         // The client is answered when the entry is applied.
         if self
             .appended
             .contains_key(&ClientRequest { owner: from, request })
         {
-            return true;
+            return Retransmission::Handled;
         }
 
         // A waiter is only granted a lock after a recent message, so this one may unblock the queue.
         if let Some(key) = cx.table.waits_for(from, request) {
             self.record_waiter(cx, from, request, Some(receipt));
             self.grant_next(cx, key, actions);
-            actions.reply(from, LockReply::Queued { request });
-            return true;
+            return Retransmission::Queued;
         }
 
         // **SAFETY (retransmission)** Retransmitting a granted request renews the lease, but only briefly: it
@@ -390,15 +429,15 @@ impl Leases {
             let lease = self.renew(cx, from, token, receipt, ClientState::Waiting);
             let leases = [(token, lease)].into();
             self.defer_renewal_reply(from, receipt.sent_at, leases, Some(request), round);
-            return true;
+            return Retransmission::Handled;
         }
 
         if cx.table.has_ended(from, request) {
             actions.reply(from, LockReply::Cancelled { request });
-            return true;
+            return Retransmission::Handled;
         }
 
-        false
+        Retransmission::Unknown
     }
 
     /// **SAFETY (renewal)** Extends a lease immediately, and returns its length in milliseconds, or 0 if the

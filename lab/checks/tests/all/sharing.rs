@@ -8,6 +8,7 @@ mod entities;
 mod locks;
 mod memory;
 mod readiness;
+mod standbys;
 mod turns;
 
 use crate::fixtures::replicas::{settings, to_bytes, to_number};

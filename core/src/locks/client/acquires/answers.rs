@@ -111,10 +111,14 @@ impl Acquires {
         let error = error_of(denial, open.spec);
 
         // A node that is within its limits only has too many open requests until the group learns that some have ended.
-        let is_temporary = matches!(
-            denial,
-            Denial::NotOpen | Denial::TooManyRequests | Denial::Crowded | Denial::TableFull
-        );
+        let is_temporary = match denial {
+            Denial::NotOpen | Denial::TooManyRequests | Denial::Crowded => true,
+            Denial::TableFull => self
+                .requests
+                .get(&id)
+                .is_some_and(|acquire| acquire.waits_for_room),
+            _ => false,
+        };
         let keeps_trying = is_temporary && open.spec.wait;
 
         // The denial answers one copy of the acquire. Another copy may still be granted, or may have been queued.
