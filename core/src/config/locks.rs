@@ -91,7 +91,7 @@ impl Locks {
     /// | Requests take 6 to 10 s | `WitnessFails` is reported, but locks are kept |
     /// | Requests take 8 to 10 s | In addition, leases can be shorter than their `ttl` |
     /// | Requests take over 10 s (a third of `max_ttl`) | The same as an outage |
-    /// | Down for up to 25 s | `WitnessFails` is reported, with the time left until locks are lost. After 13 s, leases get shorter |
+    /// | Down for up to 24 s, or 14 s if its requests hang until they are given up | `WitnessFails` is reported, with the time left until locks are lost. After 13 s, leases get shorter |
     /// | Down for longer | No locks are granted until it is back, and waiting requests can lose their place in the queue |
     /// | Only the coordinator can't write | It hands over to a replica that can |
     /// | New connections fail or are slow | New replicas aren't ready; locks work as long as the coordinator stays |

@@ -7,7 +7,8 @@ mod tests;
 use super::truth::Shared;
 use super::{Interval, describe_id, slot};
 use quorate_core::{
-    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockMode, Member, MemberState, NodeId, Role,
+    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockEvent, LockMode, Member, MemberState,
+    NodeId, Role,
 };
 use quorate_sim::lab::{Command, Observer, SimEvent};
 use quorate_sim::{NodeIndex, Process, World};
@@ -24,7 +25,7 @@ struct Reported {
     leavers: BTreeSet<NodeId>,
     has_quorum: Option<bool>,
     is_ready: bool,
-    /// When the process was first asked to leave, in true time.
+    /// When the process was first asked to leave, or has last renewed a lock that it stays for, in true time.
     leaving_since: Option<Instant>,
     has_left: bool,
 }
@@ -61,6 +62,11 @@ impl Reported {
                     !was_ready,
                     "{node} reports twice that it is ready"
                 )
+            }
+            // A program's node stays for as long as it renews a lock that a `Lease` keeps.
+            Event::Lock(LockEvent::Renewed { .. }) if world.process(node).pending() > 0 => {
+                self.leaving_since = self.leaving_since.map(|_| world.now());
+                Ok(())
             }
             Event::LeaveDone => {
                 self.has_left = true;

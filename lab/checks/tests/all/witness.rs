@@ -382,7 +382,7 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
 
         // The witness is away from second 40 to second 60.
         let begin = env.now() - env.true_time().saturating_since(quorate_sim::Instant::ZERO);
-        for (second, expected) in [(50, secs(16)..secs(21)), (59, secs(7)..secs(12))] {
+        for (second, expected) in [(50, secs(14)..secs(19)), (59, secs(5)..secs(10))] {
             env.sleep_until(begin + secs(second)).await;
             let health = cluster.health().await.unwrap();
             let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = health.problem else {
@@ -402,12 +402,7 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
     }
 
     for seed in SEEDS {
-        // With lost answers, all nodes can still read, but a successor could not write either.
-        for how in [
-            WitnessFault::Error,
-            WitnessFault::Silent,
-            WitnessFault::LostAnswers,
-        ] {
+        for how in [WitnessFault::Error, WitnessFault::Silent] {
             let builder = checked().seed(seed);
             let mut sim = builder
                 .config(|_, config| config.locks(Locks::witness(WITNESS)))

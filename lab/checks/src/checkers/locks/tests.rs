@@ -387,7 +387,7 @@ fn expired_lease_is_reported_when_event_is_missing() {
     let ttl = secs(1);
     let result = Ok(Instant::ZERO);
     cluster.show_command(A, &Command::SetLockTtl { id, ttl, result });
-    cluster.0.run_for(Duration::from_millis(980));
+    cluster.0.run_for(Duration::from_millis(940));
     assert_eq!(cluster.0.violations(), []);
     cluster.0.run_for(secs(2));
     cluster.expect_violation("receives no loss of its lease of a");
@@ -567,7 +567,7 @@ fn lease_is_reported_when_leader_deadline_is_earlier() {
         })
     };
     assert_eq!(check(&first), Ok(()));
-    let until = first.until + secs(1);
+    let until = first.until + secs(2);
     let longer = LocalLease {
         until,
         ..first.clone()

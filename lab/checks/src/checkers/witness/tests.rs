@@ -14,7 +14,9 @@ fn record(group: u8, term: u8, hold_ms: u32, ceiling: u8) -> WitnessRecord {
 
 #[test]
 fn write_is_refused_when_it_breaks_a_rule() {
-    let config = Config::default().max_ttl(Duration::from_secs(2));
+    let config = Config::default()
+        .drift_permille(10)
+        .max_ttl(Duration::from_secs(2));
     let old = record(1, 2, 10_000, 5);
     for (age_ms, new, expected) in [
         (1_010, record(1, 2, 9_000, 5), ""),

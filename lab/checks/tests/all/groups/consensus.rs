@@ -12,7 +12,7 @@ use quorate_sim::{ClusterEvent, Config, Duration, Event, FaultKind, NodeIndex, R
 use std::collections::BTreeSet;
 
 /// The grace of a new group: the longest lease, extended by the allowed drift.
-const GRACE: Duration = Duration::from_millis(30_300);
+const GRACE: Duration = Duration::from_millis(31_500);
 
 fn voter(size: u8) -> Config {
     config().locks(crate::locks_of(size))

@@ -98,6 +98,32 @@ fn healthy_cluster_keeps_its_locks_through_failover() {
     }
 }
 
+/// The manual states these times. A lock has to survive them wherever they begin between two writes.
+#[test]
+fn locks_survive_the_documented_outages_at_any_phase() {
+    for (how, outage, fails_over) in [
+        (WitnessFault::Error, secs(24), false),
+        (WitnessFault::Error, secs(24), true),
+        (WitnessFault::Silent, secs(14), true),
+        (WitnessFault::LostAnswers, secs(14), false),
+    ] {
+        for phase in 0..12 {
+            let (mut sim, nodes) = start_serving(0, 3);
+            let kept = hold(&mut sim, nodes[2]);
+            sim.run_for(secs(7) + ms(250) * phase);
+
+            if fails_over {
+                let lag = secs(7);
+                Failover { lag, outage }.run(&mut sim, how, |_| ());
+            } else {
+                sim.inject(witness_away(how), outage);
+            }
+            sim.run_for(MAX_TTL * 2);
+            assert!(sim.is_held(kept), "{how:?}, phase {phase}, {fails_over}");
+        }
+    }
+}
+
 #[test]
 fn adoption_reports_no_problem() {
     for seed in SEEDS {

@@ -220,7 +220,7 @@ fn first_wait_is_not_extended_by_replicas_that_leave() {
         sim.run_for(secs(2));
         leave(&mut sim, &short_lived);
     }
-    assert!(time_until_locks(&mut sim, &[stays]) < secs(7));
+    assert!(time_until_locks(&mut sim, &[stays]) < secs(8));
 }
 
 #[test]

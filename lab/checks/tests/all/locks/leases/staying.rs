@@ -6,7 +6,7 @@ use crate::logs::run_logged;
 use crate::{ms, secs};
 use futures_lite::future::zip;
 use quorate_sim::quorate::{Lease, LockError, Locks};
-use quorate_sim::{Cluster, Duration, config};
+use quorate_sim::{Cluster, Config, Duration};
 
 /// Returns a lease whose work has ended.
 async fn leave_behind(cluster: &Cluster) -> Lease {
@@ -103,7 +103,7 @@ fn node_stays_after_its_last_handle_only_if_it_has_its_own_thread() {
 #[test]
 fn node_that_is_alone_does_not_stay() {
     run(async {
-        let replicas = Replicas::start(1, config().locks(Locks::alone())).await;
+        let replicas = Replicas::start(1, Config::default().locks(Locks::alone())).await;
         let lease = leave_behind(&replicas[0]).await;
         replicas[0].shutdown().await;
         assert_eq!(lease.remaining(), Duration::ZERO);
