@@ -43,7 +43,7 @@ impl Product {
             Self::Agent => &[System::Agent],
             Self::Etcd => &[System::Etcd],
             Self::Postgres => &[System::Postgres],
-            Self::Redis => &[System::Redlock, System::Redis],
+            Self::Redis => &[System::Redlock, System::Redis, System::RedisApart],
             Self::Zookeeper => &[System::Zookeeper],
         }
     }
@@ -61,6 +61,8 @@ pub(crate) enum System {
     Zookeeper,
     Redlock,
     Redis,
+    /// One Redis whose clients have a connection each, as the agent's do.
+    RedisApart,
     Postgres,
 }
 
@@ -74,6 +76,7 @@ impl System {
             Self::Postgres => "one Postgres",
             Self::Redlock => "Redlock",
             Self::Redis => "one Redis",
+            Self::RedisApart => "one Redis, own connections",
             Self::Zookeeper => "ZooKeeper",
         }
     }

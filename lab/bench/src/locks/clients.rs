@@ -38,6 +38,8 @@ pub(crate) enum Target {
     Etcd(SocketAddr),
     Postgres(SocketAddr),
     Redis(Vec<SocketAddr>),
+    /// The same, but the clients of a process share no connection.
+    RedisApart(Vec<SocketAddr>),
     Zookeeper(SocketAddr),
 }
 
@@ -180,6 +182,13 @@ pub(crate) async fn connect(
             .into_iter()
             .map(Lock::Redis)
             .collect(),
+        Target::RedisApart(addrs) => {
+            let mut locks = Vec::new();
+            for key in keys.chunks(1) {
+                locks.extend(redis::locks(&addrs, key).await?.into_iter().map(Lock::Redis));
+            }
+            locks
+        }
         Target::Zookeeper(addr) => zookeeper::locks(addr, keys)
             .await?
             .into_iter()

@@ -49,7 +49,7 @@ impl<'a> Deployment<'a> {
         program: &Program,
         sandbox: &'a Sandbox,
     ) -> anyhow::Result<Self> {
-        let count = if matches!(system, System::Postgres | System::Redis) {
+        let count = if matches!(system, System::Postgres | System::Redis | System::RedisApart) {
             1
         } else {
             args.nodes
@@ -208,7 +208,10 @@ impl<'a> Deployment<'a> {
             Processes::Quorate(_) => Target::Quorate {
                 confirms: self.system == System::Quorate,
             },
-            Processes::Other(_, servers) => servers.target(node),
+            Processes::Other(_, servers) => match servers.target(node) {
+                Target::Redis(addrs) if self.system == System::RedisApart => Target::RedisApart(addrs),
+                target => target,
+            },
         }
     }
 
