@@ -227,20 +227,25 @@ impl Contact {
             .is_some_and(|echo| now - echo.received_at < config.tuning.suspect_timeout)
     }
 
+    /// Returns whether the echo of a heartbeat is missing.
+    pub(super) fn misses_an_echo(&self, now: Instant, config: &Config) -> bool {
+        self.is_overdue(self.echo_received_at(), 1, now, config)
+    }
+
     /// Returns whether the echoes of two heartbeats are missing.
     pub(super) fn misses_echoes(&self, now: Instant, config: &Config) -> bool {
-        self.is_overdue(self.echo_received_at(), now, config)
+        self.is_overdue(self.echo_received_at(), 2, now, config)
     }
 
     /// Returns whether the member may have lost its session, because two of its heartbeats are missing. A
     /// missing echo alone is not enough, since it may just be lost or late.
     pub(super) fn may_have_lost_session(&self, now: Instant, config: &Config) -> bool {
-        self.is_overdue(self.heard_at, now, config)
+        self.is_overdue(self.heard_at, 2, now, config)
     }
 
-    fn is_overdue(&self, last: Option<Instant>, now: Instant, config: &Config) -> bool {
+    fn is_overdue(&self, last: Option<Instant>, intervals: u32, now: Instant, config: &Config) -> bool {
         let since = last.unwrap_or_default().max(self.reset_at);
-        now - since > config.tuning.heartbeat_interval * 2 + config.tuning.probe_timeout
+        now - since > config.tuning.heartbeat_interval * intervals + config.tuning.probe_timeout
     }
 }
 

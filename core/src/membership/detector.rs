@@ -292,7 +292,13 @@ impl Detector {
                 continue;
             };
 
-            self.prober.probe(cx, id, &mut watch.contact, 0);
+            // After a lost heartbeat, the partner's next one must not be the only chance to avoid a suspicion.
+            let flags = if watch.contact.misses_an_echo(cx.now, cx.config) {
+                FLAG_ECHO
+            } else {
+                0
+            };
+            self.prober.probe(cx, id, &mut watch.contact, flags);
             if cx.table.is_suspect(id) {
                 cx.notify(id);
             }
