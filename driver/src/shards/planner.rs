@@ -19,6 +19,9 @@ use std::sync::Arc;
 
 /// The pause between two lists while shards have to move. It grows while nothing changes.
 const LIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// That pause while the shards only wait for a dead replica's locks. The watch reports their end, and the coordinator hands
+/// them over without a list.
+const EXPIRY_PAUSE: Duration = Duration::from_secs(8);
 /// The cap on a list's measured duration. A slower list has waited for a coordinator, so the next one will be
 /// faster.
 const MAX_LIST_TIME: Duration = Duration::from_secs(2);
@@ -60,6 +63,8 @@ pub(super) struct Planner<'a> {
     has_too_few_shards: bool,
     /// When a failing shard next needs a list: at the end of its backoff, or of its probation elsewhere.
     next_retry: Option<Instant>,
+    /// The number of lost replicas at the last list, if the shards only wait for their locks to end.
+    awaited_deaths: Option<usize>,
     memory: Memory,
 }
 
@@ -76,6 +81,7 @@ impl<'a> Planner<'a> {
             known: None,
             has_too_few_shards: false,
             next_retry: None,
+            awaited_deaths: None,
         }
     }
 
@@ -122,7 +128,9 @@ impl<'a> Planner<'a> {
 
             // Pause for at least as long as the list took, so that long lists cannot monopolise the
             // coordinator.
-            let pause = if unsettled > 0 {
+            let pause = if self.awaited_deaths.is_some() {
+                Some(EXPIRY_PAUSE)
+            } else if unsettled > 0 {
                 Some(backoff.delay().max(took))
             } else {
                 None
@@ -283,12 +291,16 @@ impl<'a> Planner<'a> {
 
             // The watch reports neither a lost shard lock nor a replica that has died but still holds its
             // lease, so poll for those.
-            let is_lost = |replica: &ReplicaInfo| replica.is_lost(cluster);
-            let has_trouble = self.running.has_requests() || self.replicas.iter().any(is_lost);
+            let is_lost = |replica: &&ReplicaInfo| replica.is_lost(cluster);
+            let lost = self.replicas.iter().filter(is_lost).count();
+            let has_trouble = match self.awaited_deaths {
+                Some(awaited) => lost != awaited,
+                None => pause.is_none() && (self.running.has_requests() || lost > 0),
+            };
 
             // A shard that has recovered here counts towards this replica's load again.
             let has_recovery = self.running.retries.count_failing() < failing;
-            if until <= cluster.instant() || has_recovery || (pause.is_none() && has_trouble) {
+            if until <= cluster.instant() || has_recovery || has_trouble {
                 return Ok(());
             }
         }
@@ -300,6 +312,8 @@ impl<'a> Planner<'a> {
         let listed = &known.listed;
         let cluster = &self.set.cluster;
         let lost = replicas.iter().filter(|replica| replica.is_lost(cluster));
+        let lost: BTreeSet<_> = lost.map(|replica| replica.id).collect();
+        let deaths = lost.len();
         let is_suspect = |replica: &ReplicaInfo| {
             let member = cluster.member(replica.id);
             member.is_some_and(|member| member.state == MemberState::Suspect)
@@ -322,7 +336,7 @@ impl<'a> Planner<'a> {
             now: cluster.instant(),
             set_id: self.names.id,
             replicas: &replicas,
-            lost: lost.map(|replica| replica.id).collect(),
+            lost,
             has_suspect: self.replicas.iter().any(is_suspect),
             listed,
             failing,
@@ -359,6 +373,7 @@ impl<'a> Planner<'a> {
         let earliest = cluster.instant() + took.max(CHECK_INTERVAL);
         self.next_retry = decision.next_retry.map(|retry| retry.max(earliest));
 
+        self.awaited_deaths = (decision.awaits_expiry && deaths > 0).then_some(deaths);
         self.running.set_unowned(decision.unowned);
         self.replicas = replicas;
         decision.unsettled + usize::from(self.running.has_requests())

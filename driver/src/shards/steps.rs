@@ -115,6 +115,8 @@ pub(super) struct Decision {
     pub(super) unowned: usize,
     /// The number of shards that have to move, and of replicas that may soon cause a move.
     pub(super) unsettled: usize,
+    /// Whether those only wait for the locks of dead replicas to end, and their next owners are first in line.
+    pub(super) awaits_expiry: bool,
     /// The shards that have to move.
     pub(super) moving: Vec<usize>,
     /// When the step for a failing shard changes by itself.
@@ -247,17 +249,25 @@ impl Memory {
             |index: usize, target| all_shards[index].owner == target && (target != me || facts.kept[index]);
         let targets = planned.iter().zip(&plan);
         let moving = targets.filter(|&(&index, &target)| !stays(index, target));
+        let is_in_line = |(&index, &target): (&usize, &Option<NodeId>)| {
+            let Shard { owner, next } = all_shards[index];
+            owner.is_some_and(|owner| facts.lost.contains(&owner)) && next.is_some() && next == target
+        };
+        let are_in_line = moving.clone().all(is_in_line);
         let moving: Vec<_> = moving.map(|(&index, _)| index).collect();
+
         // A replica with other names can give up a shard at any time.
         let differing = facts
             .replicas
             .iter()
-            .filter(|replica| replica.set_id != facts.set_id);
+            .filter(|replica| replica.set_id != facts.set_id)
+            .count();
 
         Decision {
             steps,
             unowned,
-            unsettled: moving.len() + differing.count() + facts.lost.len(),
+            unsettled: moving.len() + differing + facts.lost.len(),
+            awaits_expiry: self.has_death && are_in_line && differing == 0,
             moving,
             next_retry: facts.next_retry(),
         }

@@ -250,6 +250,30 @@ fn callers_wait_for_the_locks_of_a_dead_owner_without_listing_them() {
 }
 
 #[test]
+fn planners_rarely_list_while_the_next_owners_wait_for_the_locks_of_dead_replicas() {
+    run_with_pages(ms(1), async |pages| {
+        let replicas = Replicas::start(5, settings()).await;
+        let env = &replicas.env;
+        run_shards(&replicas, 4, 1).await;
+        env.crash(replicas[1].id());
+        env.sleep(secs(4)).await;
+
+        pages.take();
+        env.sleep(secs(4)).await;
+        assert_eq!(pages.take(), []);
+
+        // A second death ends the pause, and the shards of both move within a lease of it.
+        env.crash(replicas[2].id());
+        env.sleep(secs(3)).await;
+        assert!(!pages.take().is_empty());
+
+        env.sleep(secs(13)).await;
+        let running = replicas.stats(0).await.shards_running + replicas.stats(3).await.shards_running;
+        assert_eq!(running, SHARDS as u64);
+    });
+}
+
+#[test]
 fn request_for_unknown_shard_does_not_list_the_others() {
     run_with_pages(ms(1), async |pages| {
         let replicas = Replicas::start(2, settings()).await;
