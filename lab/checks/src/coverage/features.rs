@@ -20,6 +20,7 @@ pub(super) const EXEMPT: &[(&str, &str)] = &[
     ("Config", "its methods are counted as settings"),
     ("Tuning", "its methods are counted as settings"),
     ("Witness", "the driver calls it, and the simulator implements it"),
+    ("AnyError", "the driver calls it on a job's error"),
     ("NodeId::to_bytes", "it converts a value"),
     ("RunOutcome::is_final", "it converts a value"),
     ("Stats::without_keys", "it converts a value"),

@@ -140,6 +140,7 @@ impl User {
             let mut named = call!(user.named.clone().ttl(ttl));
             if let Some(millis) = user.random.choose(&[None, Some(0), Some(100), Some(1_000)]) {
                 named = call!(named.finish_within(Duration::from_millis(millis)));
+                named = call!(named.backoff(Duration::from_secs(1), Duration::from_secs(12)));
             }
 
             let names = user.program.plan.names();
