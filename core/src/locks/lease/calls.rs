@@ -284,7 +284,12 @@ impl Leases {
 
         // Enough short queues would fill the table too, so they get shorter still in its last eighth.
         let longest = (SHORT_QUEUE * free / (total / 8).max(1)).clamp(1, SHORT_QUEUE);
-        self.projected_waiters(cx.table.lock(&spec.key), spec) > longest
+        let lock = cx.table.lock(&spec.key);
+
+        // A higher priority gets a request into the front of a long queue.
+        let last = lock.and_then(|lock| lock.queue().nth(longest - 1));
+        let overtakes = last.is_some_and(|last| last.spec.priority < spec.priority);
+        !overtakes && self.projected_waiters(lock, spec) > longest
     }
 
     /// Returns whether a client has a request for the same lock, with the same priority, that is queued or may

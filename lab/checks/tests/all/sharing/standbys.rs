@@ -85,9 +85,10 @@ fn contended_lock_is_granted_in_order_beside_elections_that_would_fill_the_table
         let expected: Vec<_> = (REPLICAS - 5..REPLICAS).map(Ok).collect();
         assert_eq!(contend(&replicas, ms(100)).await, expected);
 
-        // A long queue gets no room.
-        let error = replicas[REPLICAS - 1].lock("tenant/000/leader").priority(1).await;
-        assert_eq!(error.unwrap_err(), LockError::TableFull);
+        // A long queue only has room for a request that would be near its front.
+        let lock = replicas[REPLICAS - 1].lock("tenant/000/leader").wait(secs(10));
+        assert_eq!(lock.clone().await.unwrap_err(), LockError::TableFull);
+        assert_eq!(lock.priority(1).await.unwrap_err(), LockError::Timeout);
     });
 }
 
@@ -145,7 +146,7 @@ fn jobs_run_once_although_most_replicas_find_no_room_in_their_queues() {
             replicas.env.sleep(secs(1)).await;
             drop(replicas[3].lock("bystander").try_acquire().await.unwrap());
         }
-        assert_eq!(runs.borrow().len(), 3 * JOBS);
+        assert_eq!(runs.borrow().len(), 4 * JOBS);
         assert!(runs.borrow().values().all(|&count| count == 1));
     });
 }
