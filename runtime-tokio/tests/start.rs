@@ -4,7 +4,9 @@ use core::task::{Context, Poll, Waker};
 use core::time::Duration;
 use quorate_driver::status::LeaveReason;
 use quorate_driver::witness::{self, Witness};
-use quorate_driver::{Cluster, ClusterEvent, Config, LockGuard, Locks, StartError};
+use quorate_driver::{
+    Cluster, ClusterEvent, Config, Lease, LockGuard, Locks, LostReason, StartError, WorkError,
+};
 use quorate_tokio::{start, start_with_witness};
 use std::sync::{Arc, Mutex};
 use tokio::runtime::Runtime;
@@ -318,6 +320,23 @@ fn lock_is_renewed_for_a_thread_that_outlasts_the_shutdown_or_the_runtime() {
         drop(lease);
         wait_until(|| record.is_released());
     }
+}
+
+/// Only a blocking step can see a loss and still return, because the next poll would drop the work.
+#[test]
+fn run_that_a_weak_lease_has_told_to_stop_is_interrupted() {
+    let (runtime, cluster, _guard) = start_holder(&SharedRecord::released());
+    let work = async |lease: Lease| {
+        let weak = lease.weak();
+        let revoker = cluster.clone();
+        runtime.spawn(async move { revoker.revoke(lease.token()).await });
+
+        wait_until(|| !weak.is_held());
+        Ok::<_, String>(())
+    };
+
+    let result = runtime.block_on(cluster.job("job").once(cluster.system_time(), work));
+    assert_eq!(result, Err(WorkError::Lost(LostReason::Revoked).into()));
 }
 
 fn wait_until(mut condition: impl FnMut() -> bool) {

@@ -1,6 +1,6 @@
 //! A lease that is safe to store, because it keeps no lock.
 
-use super::Lease;
+use super::{Cue, Lease};
 use crate::error::LockError;
 
 /// A reference to a [`Lease`] that doesn't keep its lock, from [`Lease::weak`]. Put this into shared state, where
@@ -51,7 +51,12 @@ impl WeakLease {
     /// # Errors
     /// The same as for [`Lease::check`].
     pub fn check(&self) -> Result<u64, LockError> {
-        let token = self.0.check()?;
+        let result = self.0.check();
+        if result.is_err() {
+            self.0.record_cue(Cue::Given);
+        }
+
+        let token = result?;
         if self.0.has_borrower_ended() {
             return Err(LockError::Released);
         }
