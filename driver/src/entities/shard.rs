@@ -368,7 +368,7 @@ impl<Q, R, W> Shard<'_, Q, R, W> {
     /// Waits until the shard has to move and may end its instances. Returns its turn, if it took one.
     async fn prepare_move(&self) -> Option<SemaphoreGuard<'_>> {
         self.lease.asked_to_finish().await;
-        if self.owner.table().count(self.id) == 0 {
+        if self.owner.table().count(self.id) == 0 && self.lease.left_behind().is_empty() {
             return None;
         }
 

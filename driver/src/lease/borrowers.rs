@@ -2,7 +2,7 @@
 //!
 //! All instances of a shard share one lock, so the lock's own count can't keep them apart.
 
-use super::Lease;
+use super::{Lease, Period};
 use crate::sync::{AtomicBool, Event, Ordering, lock};
 use quorate_core::Instant;
 use std::collections::BTreeMap;
@@ -74,6 +74,19 @@ impl Lease {
         if let Some(loans) = lock(&self.inner.state).loans.borrowers.0.get_mut(&instance.key) {
             loans.left_at = Some(self.inner.shared.now());
         }
+    }
+
+    /// **SAFETY (last lease)** Lends a lease to an instance. If that has ended, its successor may have started without
+    /// waiting, so the lease is one that has expired.
+    pub(crate) fn lend_while_running(&self, borrower: Option<Borrower>) -> Self {
+        let loan = self.lend_to(borrower);
+        if !loan.has_borrower_ended() {
+            return loan;
+        }
+
+        let mut expired = self.view();
+        expired.period = Period::MAX;
+        expired
     }
 
     pub(super) fn has_borrower_ended(&self) -> bool {

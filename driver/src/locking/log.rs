@@ -100,8 +100,8 @@ pub(crate) fn release_overdue(shared: &Shared, node: NodeId, lease: &Lease, wait
     let waited_ms = ms(waited);
     warn_limited!(
         shared, LOCKS, "",
-        "waiting to release a lock: its work ended, but a thread, task or value still has its `Lease`; to \
-         store a lease, use `Lease::weak`",
+        "waiting to release a lock: its work ended, but a thread, task or value still has its `Lease`; if \
+         that lease is only stored, use `Lease::weak`",
         %node, key, token, waited_ms
     );
 }
@@ -131,8 +131,8 @@ pub(crate) fn staying_for_lock(shared: &Shared, node: NodeId, lease: &Lease) {
     let token = lease.token();
     warn_limited!(
         shared, LOCKS, "",
-        "staying after the shutdown to renew a lock, until its `Lease` is dropped or the process ends; to store a \
-         lease, use `Lease::weak`",
+        "staying after the shutdown to renew a lock, until its `Lease` is dropped or the process ends; if that \
+         lease is only stored, use `Lease::weak`",
         %node, key, token
     );
 }

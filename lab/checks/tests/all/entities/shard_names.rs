@@ -2,6 +2,7 @@
 
 use crate::fixtures::replicas::with_replicas;
 use crate::{ms, secs};
+use bytes::Bytes;
 use quorate_sim::quorate::Lease;
 use quorate_sim::{Cluster, Env, Instant};
 use std::cell::Cell;
@@ -111,5 +112,16 @@ fn shards_share_no_locks_with_the_application_or_with_other_sets() {
 
         assert!(cluster.lock("orders/7").try_acquire().await.is_ok());
         assert!(!cluster.lock_info("shard:orders/7").await.unwrap().is_free());
+    });
+}
+
+#[test]
+fn error_does_not_quote_an_oversized_key_whole() {
+    with_replicas(1, async |replicas| {
+        let entities = replicas[0].byte_topic("t").entities();
+        let result = entities.request(&"é".repeat(500_000), &Bytes::new()).await;
+
+        let text = result.unwrap_err().to_string();
+        assert!(text.len() < 1000 && text.contains("1000000"), "{}", text.len());
     });
 }

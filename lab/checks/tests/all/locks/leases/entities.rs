@@ -346,3 +346,69 @@ fn shard_serves_its_other_keys_until_the_thread_of_a_dropped_instance_has_ended(
         assert_eq!(row.overlaps.get(), 0);
     });
 }
+
+#[test]
+fn idle_shard_serves_its_other_keys_while_a_lease_keeps_it_from_moving() {
+    with_replicas(2, async |replicas| {
+        let env = &replicas.env;
+        let entities = |number: usize| replicas[number].byte_topic("rows").entities().shards(1);
+        let parked = Rc::new(RefCell::new(Vec::new()));
+
+        // Each instance ends after one request.
+        let leases = Rc::clone(&parked);
+        let function = move |key: String, mut inbox: Inbox<Bytes, Bytes>| {
+            if key == SPECIAL {
+                leases.borrow_mut().push(inbox.lease());
+            }
+            async move {
+                let (_, reply) = inbox.next().await.ok_or("no request")?;
+                reply.send(Bytes::new());
+                Ok(())
+            }
+        };
+        env.spawn(entities(0).run(function.clone()));
+        entities(1).request(SPECIAL, &Bytes::new()).await.unwrap();
+        env.spawn(entities(1).run(function));
+        env.sleep(secs(1)).await;
+
+        let leaving = replicas[0].clone();
+        env.spawn(async move { leaving.shutdown_within(secs(120)).await });
+        for _ in 0..10 {
+            env.sleep(secs(3)).await;
+            entities(1).request("other", &Bytes::new()).await.unwrap();
+        }
+
+        parked.take();
+        env.sleep(secs(1)).await;
+        assert_eq!(replicas.stats(1).await.shards_running, 1);
+    });
+}
+
+#[test]
+fn inbox_that_outlives_its_instance_gives_no_valid_lease() {
+    with_replicas(1, async |replicas| {
+        let entities = replicas[0].byte_topic("rows").entities().shards(1);
+        let parked = Rc::new(RefCell::new(None));
+
+        let slot = Rc::clone(&parked);
+        replicas
+            .env
+            .spawn(entities.clone().run(move |_, mut inbox: Inbox<Bytes, Bytes>| {
+                let slot = Rc::clone(&slot);
+                async move {
+                    let (_, reply) = inbox.next().await.ok_or("no request")?;
+                    assert!(inbox.lease().is_held());
+                    reply.send(Bytes::new());
+                    slot.replace(Some(inbox));
+                    Ok(())
+                }
+            }));
+        entities.request("key", &Bytes::new()).await.unwrap();
+        replicas.env.sleep(secs(1)).await;
+
+        let lease = parked.take().unwrap().lease();
+        assert!(!lease.is_held() && !lease.clone().is_held() && !lease.weak().is_held());
+        assert!(lease.should_finish() && lease.remaining().is_zero());
+        entities.request("key", &Bytes::new()).await.unwrap();
+    });
+}
