@@ -40,7 +40,7 @@ retries the run, whatever the exit code. Once the run has succeeded, the others 
 If the line has |, > or &&, wrap it in sh -c, or the hosts that skip the run still execute the rest:
   quorate once backup -- sh -c 'pg_dump shop | gzip > /backups/shop.gz'
 
-The host that runs the command exits with the command's exit code (128 + n if signal n stopped it). \
+The host that runs the command exits with the command's exit code (128 + n if signal n stopped it, or interrupted a run that then exited with 0). \
 Other exit codes:
   1    the lock was still held when --wait ran out or the next run was due
   64   invalid arguments, or the lock is held by the `quorate lock` that started this command
