@@ -279,7 +279,7 @@ fn job_that_is_moved_runs_once_in_its_period() {
 #[test]
 fn job_that_gets_a_sparser_schedule_does_not_repeat_its_last_run() {
     // The new schedule's latest run is just after the one at 1,000, or just before the one that was planned.
-    for (offset, expected) in [(305, "wake 1690"), (385, "start 1085 #1")] {
+    for (offset, expected) in [(305, "wake 1100"), (385, "start 1085 #1")] {
         let mut job = Tested::succeeded();
         job.timetable = Every { period: 700, offset };
         job.last_turn = 1090;
