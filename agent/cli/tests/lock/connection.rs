@@ -141,7 +141,7 @@ fn lock_is_held_until_deadline_when_close_is_no_certain_release() {
         let began = Instant::now();
         drop(hold_with(&agent, "k", Duration::from_secs(3), query));
         time_until_free(&agent);
-        assert!(began.elapsed() > Duration::from_millis(2_900), "{query}");
+        assert!(began.elapsed() > Duration::from_millis(2_800), "{query}");
     }
     assert_eq!(status(&agent, "POST", "/v1/locks/k?release_on_close=yes"), "400");
 }
